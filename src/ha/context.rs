@@ -40,7 +40,7 @@ pub struct Cycle<'a> {
 }
 
 impl Cycle<'_> {
-    /// Returns what this member is fit for now. (HA-970)
+    /// Returns what this member is fit for now.
     pub fn assess_fitness(&self) -> fitness::Assessment {
         fitness::assess(self.ports, self.loop_state, &self.settings, &self.pg)
     }
@@ -59,7 +59,7 @@ impl Cycle<'_> {
         self.reasons.push(Reason::warning(rule, why));
     }
 
-    /// Records a rule that keeps this member from its work. If that lasts, the reason becomes part of a problem. (HA-385)
+    /// Records a rule that keeps this member from its work. If that lasts, the reason becomes part of a problem.
     #[cfg_attr(feature = "mutations", track_caller)]
     pub fn add_failure(&mut self, rule: &'static str, why: String) {
         self.loop_state.progress.record_failure(&why);
@@ -91,8 +91,8 @@ impl Cycle<'_> {
         self.dcs_deadline()
     }
 
-    /// Makes the next cycle read the DCS itself, because the copy that the watch keeps may be older than what this cycle
-    /// has written or read.
+    /// Makes the next cycle read the DCS itself, because the copy that the watch keeps may be older than what this
+    /// cycle has written or read.
     pub fn distrust_cache(&mut self) {
         self.loop_state.needs_latest_view = true;
     }
@@ -122,8 +122,8 @@ impl Cycle<'_> {
             || self.lease.until(self.now()).is_none()
     }
 
-    /// Concludes from the view and the own lease who owns the leader lock. Where the two differ,
-    /// the DCS is asked again before either is trusted. (HA-063, HA-305, DCS-305)
+    /// Concludes from the view and the own lease who owns the leader lock. Where the two differ, the DCS is asked again
+    /// before either is trusted.
     pub async fn resolve_lock(&mut self) -> Lock {
         let holder = self.view.leader_name().cloned();
         let is_mine = holder.as_ref() == Some(self.my_name());
@@ -146,8 +146,8 @@ impl Cycle<'_> {
                     self.add_reason("HA-304", format!("no renewal for {silent_for} ms"));
                     Lock::Unseen { until: Some(until) }
                 }
-                // The lease was not renewed, and no error is known: the keeper is stuck, or its
-                // request is unanswered. This cycle renews it, as long as there is time. (HA-304)
+                // The lease was not renewed, and no error is known: the keeper is stuck, or its request is unanswered.
+                // This cycle renews it, as long as there is time.
                 LockStatus::Mine | LockStatus::NotOwner { .. } | LockStatus::None
                     if self.is_renewal_overdue(until) =>
                 {
@@ -176,9 +176,9 @@ impl Cycle<'_> {
         }
     }
 
-    /// Releases a leader lock that carries this member's name although this member gave it up. A
-    /// delayed renewal wrote it, or a request whose answer was not awaited. Left alone, it would
-    /// keep the other members from leading until it expires. (HA-326)
+    /// Releases a leader lock that carries this member's name although this member gave it up. A delayed renewal wrote
+    /// it, or a request whose answer was not awaited. Left alone, it would keep the other members from leading until it
+    /// expires.
     async fn release_stale_key(&mut self) -> Lock {
         self.add_reason("HA-326", "releasing a leader lock in my name that I gave up before");
         let by = self.dcs_deadline();
@@ -193,8 +193,8 @@ impl Cycle<'_> {
         self.view.leader_name().cloned().map_or(Lock::Free, |holder| Lock::Other { holder })
     }
 
-    /// Renews the lease once because the DCS and the lease differ. The renewal also restores a
-    /// leader lock that vanished under a healthy leader, if no other member took it. (HA-305)
+    /// Renews the lease once because the DCS and the lease differ. The renewal also restores a leader lock that
+    /// vanished under a healthy leader, if no other member took it.
     async fn reconfirm_lock(&mut self, mut view_holder: Option<MemberName>) -> Lock {
         let before = self.lease.until(self.now());
         if before.is_none() {
@@ -283,8 +283,8 @@ impl Cycle<'_> {
     /// leader lock, or the DCS did not confirm it.
     pub async fn confirm_lock(&mut self) -> bool {
         if self.lease.until(self.now()).is_none() {
-            // Another member may have led since, and a renewal would restore the lock without an
-            // election. The next cycle reads who owns it. (HA-305, INV-17)
+            // Another member may have led since, and a renewal would restore the lock without an election. The next
+            // cycle reads who owns it. (INV-17)
             self.add_reason("HA-305", "the lease ran out before the lock could be confirmed");
             self.lock = Lock::Unseen { until: None };
             return false;
@@ -337,8 +337,8 @@ impl Cycle<'_> {
             && self.now() >= fencing::first_action_at(&self.settings, until)
     }
 
-    /// True if the lease ran down during this cycle, although each step kept its deadline. The rest
-    /// of the lease is reserved for the members' failsafe promises or for the demotion. (HA-304)
+    /// True if the lease ran down during this cycle, although each step kept its deadline. The rest of the lease is
+    /// reserved for the members' failsafe promises or for the demotion.
     pub fn is_lease_running_out(&self) -> bool {
         match &self.lock {
             Lock::Mine { .. } => match self.lease.until(self.now()) {
@@ -367,7 +367,7 @@ impl Cycle<'_> {
         match &self.pg.server {
             ServerStatus::Primary { lsn, .. } => *lsn,
             ServerStatus::Standby(standby) => standby.lsn(),
-            // A dead primary uses the position that it published last. (HA-076)
+            // A dead primary has no position, so the one that it published last counts.
             ServerStatus::Down | ServerStatus::Starting | ServerStatus::Unresponsive(_) => {
                 self.view.status.optime
             }
@@ -383,7 +383,7 @@ impl Cycle<'_> {
         Some(Upstream { name: name.clone(), conn_url, remote: false, alias, lacks_slot: false })
     }
 
-    /// Chooses the timeline towards which the next start recovers. (HA-380, HA-381)
+    /// Chooses the timeline towards which the next start recovers.
     pub fn update_target_timeline(&mut self) {
         let before = self.loop_state.target_timeline;
         let next =
@@ -394,7 +394,7 @@ impl Cycle<'_> {
         self.loop_state.target_timeline = next;
     }
 
-    /// Judges a schedule by the wall clock. A later schedule starts a cycle when it is due. (HA-074)
+    /// Judges a schedule by the wall clock. A later schedule starts a cycle when it is due.
     pub fn schedule_state(&mut self, at: &DateTime<FixedOffset>) -> ScheduleState {
         let ahead_ms =
             at.timestamp_millis().saturating_sub(self.ports.clock.wall().timestamp_millis());
@@ -412,8 +412,8 @@ impl Cycle<'_> {
         self.settings.standby_cluster.is_some() && !is_mutated(Mutation::StandbyClusterPromotes)
     }
 
-    /// True if this standby must not stream from the member: it has promised so, or the member is a primary that `/sync` shows
-    /// as replaced. Such a primary may even own the lock, until its next cycle. (HA-413)
+    /// True if this standby must not stream from the member: it has promised so, or the member is a primary that
+    /// `/sync` shows as replaced. Such a primary may even own the lock, until its next cycle.
     fn must_not_stream_from(&self, member: &Member) -> bool {
         let is_replaced = active_record(&self.settings, &self.view)
             .and_then(|record| record.value.leader.as_ref())
@@ -431,7 +431,6 @@ impl Cycle<'_> {
 }
 
 /// Returns a deadline at most `limit_ms` milliseconds away that ends before a demotion must begin.
-/// (HA-304)
 pub fn bounded_deadline(
     lease: &Lease,
     settings: &HaSettings,
@@ -443,7 +442,7 @@ pub fn bounded_deadline(
         Some(until) => {
             let at = fencing::first_action_at(settings, until);
             let step_end = now.plus(min_step_ms(settings.timing));
-            // Late steps must not use up the time for an immediate stop, however many they are. (The simulator, seeds 8943, 13803)
+            // Late steps must not use up the time for an immediate stop, however many they are.
             let margins = DemotionMargins::of(settings.timing);
             let (immediate_at, guard_at) =
                 (until.minus(margins.immediate), until.minus(margins.guard));
@@ -460,14 +459,13 @@ pub fn bounded_deadline(
     }
 }
 
-/// The time in which a member has to answer, in milliseconds. (HA-026)
+/// The time in which a member has to answer, in milliseconds. Patroni waits as long.
 pub const PROBE_LIMIT_MS: u64 = 2_000;
 
 /// Limit for one observation of PostgreSQL, which runs beside the read of the DCS.
 pub const OBSERVATION_LIMIT_MS: u64 = 2_000;
 
-/// Shows the primary to which this member gave a failsafe promise as the leader, if the DCS shows
-/// none. (HA-103)
+/// Shows the primary to which this member gave a failsafe promise as the leader, if the DCS shows none.
 pub fn apply_failsafe_promise(
     ports: &Ports,
     view: Arc<ClusterView>,

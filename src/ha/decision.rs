@@ -25,66 +25,66 @@ pub enum Action {
 /// Every cause for which a cycle releases the leader lock without a demotion.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReleaseCause {
-    /// PostgreSQL has crashed, and the configuration prefers a failover to a start in place. (HA-042, HA-160, HA-313)
+    /// PostgreSQL has crashed, and the configuration prefers a failover to a start in place.
     Crashed,
-    /// PostgreSQL does not run after it was started. (HA-054)
+    /// PostgreSQL does not run after it was started.
     StartFailed,
-    /// The own data, or the answer of another member, show that this member must not be the primary. (HA-372)
+    /// The own data, or the answer of another member, show that this member must not be the primary.
     FailedGate,
-    /// The disk of the WAL or of a tablespace does not answer, and another member can take over. (HA-373)
+    /// The disk of the WAL or of a tablespace does not answer, and another member can take over.
     DiskUnresponsive,
-    /// The data directory is empty, cannot be read, or belongs to another cluster. (HA-013, HA-037)
+    /// The data directory is empty, cannot be read, or belongs to another cluster.
     NoData,
-    /// pg_rewind did not finish, and the owner of the lock removes no data. (HA-350, INV-20)
+    /// pg_rewind did not finish, and the owner of the lock removes no data. (INV-20)
     UnfinishedRewind,
-    /// The standby leader cannot follow the remote primary, and another member can. (PG-147)
+    /// The standby leader cannot follow the remote primary, and another member can.
     Diverged,
-    /// The guard or a required watchdog does not work. (HA-091, HA-100)
+    /// The guard or a required watchdog does not work.
     CannotFence,
-    /// This standby does not know the configuration of the cluster. (CFG-494)
+    /// This standby does not know the configuration of the cluster.
     UnknownConfiguration,
-    /// This standby has promised a primary in failsafe mode not to lead. (HA-103)
+    /// This standby has promised a primary in failsafe mode not to lead.
     Promised,
-    /// Another member has led since this standby was found eligible. (HA-080)
+    /// Another member has led since this standby was found eligible.
     Superseded,
-    /// The synchronous standbys are no longer those on which the election relied. (HA-099, HA-412)
+    /// The synchronous standbys are no longer those on which the election relied.
     VotersChanged,
-    /// The lock has come back with the old records of the DCS. (HA-453)
+    /// The lock has come back with the old records of the DCS.
     OutdatedLock,
-    /// PostgreSQL was stopped for a restore of the cluster. (HA-396)
+    /// PostgreSQL was stopped for a restore of the cluster.
     Restore,
-    /// In a pause, the operator has stopped PostgreSQL or has made it a standby. (HA-040, HA-131)
+    /// In a pause, the operator has stopped PostgreSQL or has made it a standby.
     Paused,
 }
 
 /// Every cause for which a cycle demotes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DemotionCause {
-    /// An operator asked for a switchover or a failover, in this version of `/failover`. (HA-070)
+    /// An operator asked for a switchover or a failover, in this version of `/failover`.
     Requested(Version),
-    /// The cluster follows another one from now on. (HA-116)
+    /// The cluster follows another one from now on.
     StandbyCluster,
-    /// The start takes too long, and another member can take over. (HA-058)
+    /// The start takes too long, and another member can take over.
     StartTimedOut,
-    /// The promotion makes no progress, and another member can take over. (HA-387)
+    /// The promotion makes no progress, and another member can take over.
     PromotionTimedOut,
-    /// PostgreSQL hangs, and another member can take over. (HA-470)
+    /// PostgreSQL hangs, and another member can take over.
     Hung,
-    /// A running primary has found the lock in its name, and fails the gate. (HA-372)
+    /// A running primary has found the lock in its name, and fails the gate.
     FailedGate,
-    /// PostgreSQL runs, and its data directory is gone or cannot be read. (HA-013)
+    /// PostgreSQL runs, and its data directory is gone or cannot be read.
     NoData { holds_lock: bool },
-    /// A primary without the lock must not run during a restore of the cluster. (HA-396)
+    /// A primary without the lock must not run during a restore of the cluster.
     Restore,
-    /// This primary owns the lock, but another member has led meanwhile. (HA-325, HA-414)
+    /// This primary owns the lock, but another member has led meanwhile.
     Superseded,
-    /// A required watchdog does not work. (HA-100)
+    /// A required watchdog does not work.
     CannotFence,
-    /// A write to the data directory does not end, and another member can take over. (HA-314)
+    /// A write to the data directory does not end, and another member can take over.
     DiskUnresponsive,
-    /// This member does not own the lock, or does not have its name. (HA-057, HA-063, HA-065, HA-082, HA-441, HA-452)
+    /// This member does not own the lock, or does not have its name.
     NoLock,
-    /// The DCS does not answer, and the lease ends at this moment, if it has not ended. (HA-153)
+    /// The DCS does not answer, and the lease ends at this moment, if it has not ended.
     LeaseEnds { until: Option<Millis> },
 }
 

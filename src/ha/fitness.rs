@@ -1,4 +1,4 @@
-//! Finds what this member is fit for. Its own election, its record and its REST API all ask here. (HA-970)
+//! Finds what this member is fit for. Its own election, its record and its REST API all ask here.
 //!
 //! A reason that only the election knew would let the other members wait for a candidate that never comes.
 //! `hathi_dcs::Fitness` has the one table of what follows from each reason.
@@ -28,7 +28,8 @@ pub struct Assessment {
 }
 
 impl Assessment {
-    /// Returns the problem `cannot_lead`. What a failover overrules has its own problem, and a tag is the operator's wish. (HA-971)
+    /// Returns the problem `cannot_lead`. What a failover overrules has its own problem, and a tag is the operator's
+    /// wish.
     pub fn problem(&self) -> Option<Problem> {
         let is_wanted = self.exclusions.iter().all(|it| it.reason != Unfit::Nofailover);
         let fault = self
@@ -39,7 +40,7 @@ impl Assessment {
     }
 }
 
-/// True if a write to the data directory has taken longer than the operator allows. (HA-314)
+/// True if a write to the data directory has taken longer than the operator allows.
 pub fn is_disk_dead(settings: &HaSettings, stalls_ms: u64) -> bool {
     settings.primary_disk_timeout_ms > 0 && stalls_ms >= settings.primary_disk_timeout_ms
 }
@@ -82,7 +83,7 @@ pub fn assess(
         exclude(Unfit::Nofailover, "HA-089", "I am tagged nofailover".into());
     }
     // A standby that begins to stream during a cycle can seem to have lost WAL, because the view is younger than its
-    // position. (HA-803)
+    // position.
     let is_certain = state.gate.was_ineligible
         || state.gate.is_diverged()
         || pg.storage.missing_tablespace.is_some();

@@ -1,4 +1,4 @@
-//! Checks that an observation is recent enough for a step that cannot be undone. (HA-325)
+//! Checks that an observation is recent enough for a step that cannot be undone.
 //!
 //! A cycle may wait for longer than another member's whole time as the leader, so an observation
 //! has an age. The tables of `cycle::perform` say which actions need a recent one. A situation asks by itself only
@@ -14,7 +14,7 @@ use hathi_model::backup::Backups;
 use hathi_model::observation::{Observation, ServerStatus};
 use hathi_model::testing::mutation::{Mutation, is_mutated};
 
-/// The greatest age of an observation, in milliseconds.
+/// The greatest age of an observation, in milliseconds: a small part of the time for which a lock is held.
 pub fn max_age_ms(timing: Timing) -> u64 {
     timing.loop_wait_ms().min(timing.ttl_ms() / 6)
 }
@@ -54,7 +54,7 @@ async fn refresh_if_stale(cycle: &mut Cycle<'_>) -> Result<(), &'static str> {
         cycle.observe_again().await;
         check_same_server(&before, &cycle.pg)?;
     }
-    // The repetition must not use up the rest of the lease. (HA-304)
+    // The repetition must not use up the rest of the lease.
     if cycle.is_lease_running_out() { Err("the lease is running out") } else { Ok(()) }
 }
 
@@ -135,7 +135,6 @@ mod tests {
     use hathi_dcs::{Failover, History, Leader, Lsn, Status, Stored, Version};
     use hathi_model::observation::StandbyStatus;
 
-    /// Proves HA-325 (the greatest age of an observation).
     #[test]
     fn an_observation_is_recent_for_a_part_of_the_lease() {
         for (ttl, loop_wait, most) in
@@ -145,7 +144,6 @@ mod tests {
         }
     }
 
-    /// Proves HA-325 (what counts as a change of the cluster).
     #[test]
     fn changes_of_the_cluster_are_detected() {
         let led = Scenario::replica().view();
@@ -201,7 +199,6 @@ mod tests {
         }
     }
 
-    /// Proves HA-325 (what counts as a change of PostgreSQL).
     #[test]
     fn changes_of_the_server_are_detected() {
         let (_, before) = Scenario::replica().facts();

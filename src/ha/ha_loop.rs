@@ -1,5 +1,6 @@
-//! The HA loop: waits for an event or the time, runs one cycle, and starts the task that the cycle
-//! asks for. (section 2 of docs/design.md, section 19 of docs/spec/ha-loop.md)
+//! The HA loop: waits for an event or the time, runs one cycle, and starts the task that the cycle asks for.
+//!
+//! An event only brings the next cycle forward. It never acts by itself.
 
 use crate::commands::restart;
 use crate::context::bounded_deadline;
@@ -62,8 +63,8 @@ pub(super) struct BackgroundWork {
     task: Option<oneshot::Receiver<TaskReport>>,
     checkpoint: Option<oneshot::Receiver<bool>>,
     failed: Option<FailedTask>,
-    /// Restarts of a standby for settings that a reload does not apply (HA-125), and copies that no
-    /// operator asked for (HA-316). Either may turn out to be useless, so repetitions are delayed.
+    /// Restarts of a standby for settings that a reload does not apply, and copies that no operator asked for. Either
+    /// may turn out to be useless, so repetitions are delayed.
     restarts: RepeatBackoff,
     copies: RepeatBackoff,
     /// The client of the restart that waits or runs.
@@ -74,8 +75,8 @@ pub(super) struct BackgroundWork {
     handover: HandoverProgress,
 }
 
-/// Runs the HA loop until it ends. The agent runs [`crate::lease::run_keeper`] and [`crate::heartbeat::run`] beside it, with the
-/// same `lease` and `heartbeats`. `events` is the reading end of the queue that all sources post to.
+/// Runs the HA loop until it ends. The agent runs [`crate::lease::run_keeper`] and [`crate::heartbeat::run`] beside it,
+/// with the same `lease` and `heartbeats`. `events` is the reading end of the queue that all sources post to.
 pub async fn run_loop(
     ports: Ports,
     lease: Arc<Lease>,
@@ -302,7 +303,7 @@ impl BackgroundWork {
         }
     }
 
-    /// Answers the client of a restart that neither waits nor runs any more, before another task can end. (HA-828)
+    /// Answers the client of a restart that neither waits nor runs any more, before another task can end.
     fn refuse_abandoned_restart(&mut self, loop_state: &LoopState, outcome: &mut Outcome) {
         let goes_on = loop_state.restart_wait.is_some()
             || loop_state.task.is_some_and(|task| matches!(task.kind, TaskKind::Restart { .. }));
@@ -374,7 +375,7 @@ async fn on_background_end(
             Some(before) if before.kind == report.kind => before.times.saturating_add(1),
             Some(_) | None => 0,
         };
-        // A promotion that has spent its time on the replay is not requested yet, so it is repeated at once. (PG-731)
+        // A promotion that has spent its time on the replay is not requested yet, so it is repeated at once.
         let from = promotion.map_or_else(|| ports.clock.now(), |task| task.since);
         let until = from.plus((500_u64 << times.min(5)).min(10_000));
         FailedTask { kind: report.kind, times, until, why: why.to_owned() }
@@ -402,7 +403,7 @@ async fn on_background_end(
         | TaskOutcome::Failed(_)
         | TaskOutcome::DataKept(_) => None,
         TaskOutcome::PromotionRefused(_) => {
-            // HA-100, step 2.
+            // This member would win the lock back, and `pre_promote` would refuse again.
             loop_state.election.abstain_from(ports.clock.now());
             let timing = ports.configuration.settings().timing;
             let by = Deadline(ports.clock.now().plus(timing.retry_timeout_ms()));
@@ -467,8 +468,8 @@ pub(super) fn start_task(
     background.task = Some(report);
 }
 
-/// Writes the member record while a task is held back until `due`. A cycle that asks for a task leaves the record to the
-/// next cycle, which would ask again, and so on until the record has expired. (HA-317)
+/// Writes the member record while a task is held back until `due`. A cycle that asks for a task leaves the record to
+/// the next cycle, which would ask again, and so on until the record has expired.
 async fn publish_during_backoff(
     ports: &Ports,
     lease: &Lease,
@@ -485,7 +486,7 @@ async fn publish_during_backoff(
     }
 }
 
-/// Sends the report of a task. A task that ends without one, as by a panic, has failed as what it was. (HA-432)
+/// Sends the report of a task. A task that ends without one, as by a panic, has failed as what it was.
 struct Reporter {
     kind: TaskKind,
     done: Option<oneshot::Sender<TaskReport>>,
@@ -501,7 +502,7 @@ impl Drop for Reporter {
     fn drop(&mut self) {
         let Some(done) = self.done.take() else { return };
         let why = "the task has ended without a result, which is a fault of hathi";
-        // Every bootstrap that fails ends the agent, which lets another member create the cluster. (HA-032)
+        // Every bootstrap that fails ends the agent, which lets another member create the cluster.
         let outcome = if self.kind == TaskKind::Bootstrap {
             TaskOutcome::Fatal(format!("Failed to bootstrap cluster: {why}"))
         } else {
@@ -511,8 +512,8 @@ impl Drop for Reporter {
     }
 }
 
-/// Starts the checkpoint after a promotion. It runs beside the HA loop, because only the rewinds of
-/// other members wait for it. (PG-065)
+/// Starts the checkpoint after a promotion. It runs beside the HA loop, because only the rewinds of other members wait
+/// for it.
 fn spawn_checkpoint(ports: &Ports) -> oneshot::Receiver<bool> {
     let (done, ended) = oneshot::channel();
     let ports = ports.clone();
@@ -544,7 +545,7 @@ pub(super) fn next_cycle_at(
     }
     if let Some(until) = lease.until(now) {
         let act_at = fencing::next_action_at(&settings, until, now);
-        // A cycle that was delayed past that moment must be followed by another one soon. (HA-304)
+        // A cycle that was delayed past that moment must be followed by another one soon.
         next = next.min(act_at.max(now.plus(5 * MIN_CYCLE_INTERVAL_MS)));
     }
     next.max(now.plus(MIN_CYCLE_INTERVAL_MS))
@@ -592,7 +593,7 @@ fn publish_status(
         missing_slots: loop_state.slot_maintenance.missing.problem().filter(|_| is_serving),
         abandoned_timeline,
         ineligible: loop_state.gate.ineligible.clone(),
-        // The timeline of old data says nothing about the restored cluster. (HA-399)
+        // The timeline of old data says nothing about the restored cluster.
         is_diverged: loop_state.gate.is_diverged() || loop_state.restore.has_part,
         is_rewinding: loop_state.task.is_some_and(|task| task.kind == TaskKind::Rewind),
         namesake: loop_state.name.namesake(),
@@ -610,10 +611,8 @@ mod tests {
     use hathi_model::command::MemberCommand;
     use hathi_model::observation::ServerStatus;
 
-    /// Proves HA-180, HA-300 and HA-302 (the urgency of events), HA-317 (this member's own record
-    /// needs no cycle).
     #[test]
-    fn the_urgency_of_events() {
+    fn only_events_that_a_decision_waits_for_start_a_cycle() {
         let me = MemberName::from("a");
         for (event, urgency) in [
             (Event::Store(Change::Leader), Urgency::Now),
@@ -635,9 +634,8 @@ mod tests {
         }
     }
 
-    /// Proves INV-26 (in the HA loop): the observation of a standby does not disarm guard and
-    /// watchdog if a task was making it a primary meanwhile. (the simulator, seed 3687: the DCS was
-    /// slow, and the promotion ended while the cycle waited for it)
+    /// A promotion may end while the cycle waits for a slow DCS, so the observation of a standby must not disarm the
+    /// guard and the watchdog. (INV-26)
     #[test]
     fn a_standby_that_a_task_promotes_stays_fenced() {
         let standby = || ServerStatus::Standby(hathi_model::observation::StandbyStatus::default());
@@ -663,9 +661,8 @@ mod tests {
         }
     }
 
-    /// Proves PG-159 and HA-315 (three failures in a row).
     #[test]
-    fn the_result_of_a_rewind() {
+    fn a_rewind_has_failed_after_three_failures_in_a_row() {
         let scene = crate::tests::harness::Scenario::replica();
         let (ports, lease) = (scene.ports(), scene.shared_lease());
         let (mut loop_state, mut background) = (LoopState::default(), BackgroundWork::default());
@@ -686,7 +683,6 @@ mod tests {
         assert_eq!(after(failed()), RewindState::Needed, "not in a row");
     }
 
-    /// Proves PG-731 (the next attempt).
     #[test]
     fn the_pause_after_a_failed_promotion_counts_from_its_start() {
         let scene = crate::tests::harness::Scenario::leader();
@@ -702,7 +698,6 @@ mod tests {
         assert_eq!(background.failed.map(|failed| failed.until), Some(Millis(507)));
     }
 
-    /// Proves HA-432: a task that ends without a report is handled as a failure of its own kind.
     #[test]
     fn a_task_without_a_report_has_failed_as_what_it_was() {
         let scene = crate::tests::harness::Scenario::leader();
@@ -724,8 +719,6 @@ mod tests {
         }
     }
 
-    /// Proves REST-225 (commands wait in a bounded queue; if it is full, the client gets an answer
-    /// at once).
     #[test]
     fn commands_wait_in_a_bounded_queue() {
         let (events, _queue) = Events::new();
@@ -741,7 +734,7 @@ mod tests {
         assert_eq!(answers[0].try_recv(), Ok(Some(answer)));
     }
 
-    /// Proves HA-828: the end of another task is not reported as that of the restart.
+    /// Otherwise the end of another task would be reported as that of the restart.
     #[test]
     fn the_client_of_an_abandoned_restart_is_refused() {
         use crate::loop_state::small_parts::RestartWait;

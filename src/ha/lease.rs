@@ -1,10 +1,9 @@
-//! The lease of the leader lock, and the keeper, a small task that renews it. (HA-303)
+//! The lease of the leader lock, and the keeper, a small task that renews it.
 //!
-//! The lease counts from before the request was sent, and is a twentieth shorter than the ttl. So a
-//! clock that is 5 % wrong never makes it last longer than the lock in the DCS (HA-028, INV-28).
-//! Every operation on the leader lock goes through here, one at a time, so that a delayed renewal
-//! cannot bring back a lock that was just released. Nothing here decides: the HA loop reads the
-//! status.
+//! The lease counts from before the request was sent, and is a twentieth shorter than the ttl. So a clock that is 5 %
+//! wrong never makes it last longer than the lock in the DCS (INV-28). Every operation on the leader lock goes through
+//! here, one at a time, so that a delayed renewal cannot bring back a lock that was just released. Nothing here
+//! decides: the HA loop reads the status.
 
 use crate::events::Events;
 use crate::rules::fencing::DemotionMargins;
@@ -30,8 +29,7 @@ pub fn lease_duration_ms(timing: Timing) -> u64 {
     timing.ttl_ms() - timing.ttl_ms() / 20
 }
 
-/// If two cycles end further apart than this, the end of the second one wakes the keeper. Shorter
-/// than any ttl. (HA-021, HA-324)
+/// If two cycles end further apart than this, the end of the second one wakes the keeper. Shorter than any ttl.
 const LATE_CYCLE_MS: u64 = 1_500;
 
 fn lease_end(ports: &Ports, sent: Millis, timing: Timing) -> Millis {
@@ -58,24 +56,22 @@ pub enum LockStatus {
 struct LeaseState {
     /// The end of the lease that the DCS confirmed.
     until: Option<Millis>,
-    /// The end of the time that all members' failsafe promises give during a DCS outage. (HA-154)
+    /// The end of the time that all members' failsafe promises give during a DCS outage.
     promised_until: Option<Millis>,
     /// The end of a lease that was lost, until this member gives it up or gets a new one.
     lost_until: Option<Millis>,
-    /// The running cycle has asked for such promises, and may still extend the lease by them. (HA-993)
+    /// The running cycle has asked for such promises, and may still extend the lease by them.
     has_asked_for_promises: bool,
     verdict: LockStatus,
     /// Time of the next renewal.
     renew_at: Millis,
     /// Time at which the HA loop last finished a cycle. If it is stuck, the lease is not renewed.
-    /// (design section 2)
     last_cycle: Millis,
     closed: bool,
     /// The owner leads a standby cluster and cannot write: a renewal does not arm the guard.
-    /// (HA-110)
     read_only: bool,
-    /// This member released or lost the lock, and has not asked for it since. If the DCS shows its
-    /// name now, a delayed request wrote it. (HA-326)
+    /// This member released or lost the lock, and has not asked for it since. If the DCS shows its name now, a delayed
+    /// request wrote it.
     is_released: bool,
     /// The last operation on the lock was a release, which comes only after the writes have ended.
     has_handed_over: bool,
@@ -94,8 +90,8 @@ impl LeaseState {
     }
 }
 
-/// Answers in place of a [`Lease`] while a cycle is recorded or replayed. Each method stands for the method of
-/// that name. (HA-320)
+/// Answers in place of a [`Lease`] while a cycle is recorded or replayed. Each method stands for the method of that
+/// name.
 pub trait LeaseAnswers: std::fmt::Debug + Send + Sync {
     fn until(&self, now: Millis) -> Option<Millis>;
     fn verdict(&self) -> LockStatus;
@@ -128,7 +124,7 @@ pub struct Lease {
     operation_lock: futures::lock::Mutex<()>,
     wakeup: Mutex<mpsc::Sender<()>>,
     wakeup_receiver: Mutex<Option<mpsc::Receiver<()>>>,
-    /// Answers instead, while a cycle is recorded or replayed. (HA-320)
+    /// Answers instead, while a cycle is recorded or replayed.
     recorder: Option<Box<dyn LeaseAnswers>>,
 }
 
@@ -186,8 +182,8 @@ impl Lease {
         self.state.lock().end().filter(|until| now < *until)
     }
 
-    /// Returns the end of the lease that the guard enforces. That is also a lease that was lost: its primary runs on while
-    /// it asks for a free lock. (HA-304; the simulator, seed 87083)
+    /// Returns the end of the lease that the guard enforces. That is also a lease that was lost: its primary runs on
+    /// while it asks for a free lock.
     pub fn guarded_until(&self, now: Millis) -> Option<Millis> {
         if let Some(recorder) = &self.recorder {
             return recorder.guarded_until(now);
@@ -196,8 +192,7 @@ impl Lease {
         state.end().or(state.lost_until).filter(|until| now < *until)
     }
 
-    /// The end of the members' failsafe promises, if this primary goes on by them during a DCS
-    /// outage. (REST-093)
+    /// The end of the members' failsafe promises, if this primary goes on by them during a DCS outage.
     pub fn failsafe_until(&self, now: Millis) -> Option<Millis> {
         if let Some(recorder) = &self.recorder {
             return recorder.failsafe_until(now);
@@ -210,7 +205,7 @@ impl Lease {
         self.state.lock().until.filter(|until| now < *until)
     }
 
-    /// True if this member leads, and no promise that was given before `now` can extend its lease. (HA-993)
+    /// True if this member leads, and no promise that was given before `now` can extend its lease.
     pub(crate) fn needs_no_promise(&self, now: Millis) -> bool {
         let state = self.state.lock();
         state.until > Some(now) && state.promised_until.is_none() && !state.has_asked_for_promises
@@ -224,10 +219,9 @@ impl Lease {
         }
     }
 
-    /// Extends the lease because every member of `/failsafe` promised not to run for leader.
-    /// `sent`: when the first of these requests was sent. The lease and the guard's deadline last
-    /// as long as after a renewal sent then. False: the lease has ended, or the DCS answered
-    /// meanwhile that another member owns the lock. (HA-154)
+    /// Extends the lease because every member of `/failsafe` promised not to run for leader. `sent`: when the first of
+    /// these requests was sent. The lease and the guard's deadline last as long as after a renewal sent then. False:
+    /// the lease has ended, or the DCS answered meanwhile that another member owns the lock.
     pub(crate) fn extend_by_failsafe(&self, ports: &Ports, sent: Millis) -> bool {
         if let Some(recorder) = &self.recorder {
             return recorder.extend_by_failsafe(sent);
@@ -248,7 +242,7 @@ impl Lease {
         if !settings.pause && !is_mutated(Mutation::IgnoreLeaseDeadline) {
             ports.fence.protect_until(until.minus(DemotionMargins::of(settings.timing).guard));
         }
-        ports.watchdog.keep_alive(until); // HA-172
+        ports.watchdog.keep_alive(until);
         self.wake_keeper();
         true
     }
@@ -261,8 +255,7 @@ impl Lease {
         self.state.lock().verdict.clone()
     }
 
-    /// True if this member gave up the lock: one in its name would be the result of a delayed
-    /// request. (HA-326)
+    /// True if this member gave up the lock: one in its name would be the result of a delayed request.
     pub fn is_released(&self) -> bool {
         if let Some(recorder) = &self.recorder {
             return recorder.is_released();
@@ -270,8 +263,7 @@ impl Lease {
         self.state.lock().is_released
     }
 
-    /// Notes that the HA loop finished a cycle, which lets the keeper renew the lease. (design
-    /// section 2)
+    /// Notes that the HA loop finished a cycle, which lets the keeper renew the lease.
     pub(crate) fn cycle_done(&self, now: Millis) {
         if let Some(recorder) = &self.recorder {
             return recorder.cycle_done(now);
@@ -300,7 +292,7 @@ impl Lease {
         self.wake_keeper();
     }
 
-    /// Acquires the leader lock if no member owns it. (HA-080)
+    /// Acquires the leader lock if no member owns it.
     pub(crate) async fn acquire(&self, ports: &Ports, by: Deadline) -> Result<(), DcsError> {
         if let Some(recorder) = &self.recorder {
             return recorder.acquire(by).await;
@@ -313,7 +305,7 @@ impl Lease {
         self.record_result(ports, sent, outcome)
     }
 
-    /// Takes the leader lock after a bootstrap. (HA-031)
+    /// Takes the leader lock after a bootstrap.
     pub(crate) async fn take(&self, ports: &Ports, by: Deadline) -> Result<(), DcsError> {
         if let Some(recorder) = &self.recorder {
             return recorder.take(by).await;
@@ -325,7 +317,7 @@ impl Lease {
         self.record_result(ports, sent, outcome)
     }
 
-    /// Renews the leader lock now, and so asks the DCS whether this member still owns it. (DCS-003)
+    /// Renews the leader lock now, and so asks the DCS whether this member still owns it.
     pub(crate) async fn renew(&self, ports: &Ports, by: Deadline) -> Result<(), DcsError> {
         if let Some(recorder) = &self.recorder {
             return recorder.renew(by).await;
@@ -336,8 +328,8 @@ impl Lease {
         self.record_result(ports, sent, outcome)
     }
 
-    /// Renews the leader lock, and defeats every revocation that is under way. A lease that has ended is not
-    /// brought back. (DCS-370)
+    /// Renews the leader lock, and defeats every revocation that is under way. A lease that has ended is not brought
+    /// back.
     pub(crate) async fn rewrite(&self, ports: &Ports, by: Deadline) -> Result<(), DcsError> {
         if let Some(recorder) = &self.recorder {
             return recorder.rewrite(by).await;
@@ -357,8 +349,8 @@ impl Lease {
         state.is_released && state.has_handed_over
     }
 
-    /// Releases the leader lock. The lease ends before the request is sent: whatever the DCS
-    /// answers, this member is not the leader any more. (HA-104, INV-23)
+    /// Releases the leader lock. The lease ends before the request is sent: whatever the DCS answers, this member is
+    /// not the leader any more. (INV-23)
     pub(crate) async fn release(
         &self,
         ports: &Ports,
@@ -373,7 +365,7 @@ impl Lease {
         self.note_release();
         if has_run_out {
             // The DCS compares only the name, and a namesake may own the lock by now. The next cycle finds out whose it
-            // is. (HA-326, HA-441)
+            // is.
             return Err(DcsError::NotOwner { holder: None });
         }
         let _operation = self.lock_operations(ports, by).await?;
@@ -412,9 +404,9 @@ impl Lease {
         }
     }
 
-    /// Turns the fencing off while the owner of the lock leads a standby cluster: there is no
-    /// primary to fence, and a DCS outage must not stop its PostgreSQL. After `false` the next
-    /// renewal arms the guard again, before anything is promoted. (HA-110, HA-113)
+    /// Turns the fencing off while the owner of the lock leads a standby cluster: there is no primary to fence, and a
+    /// DCS outage must not stop its PostgreSQL. After `false` the next renewal arms the guard again, before anything is
+    /// promoted.
     pub(crate) fn disable_fencing(&self, ports: &Ports, yes: bool) {
         if let Some(recorder) = &self.recorder {
             return recorder.disable_fencing(yes);
@@ -476,11 +468,11 @@ impl Lease {
                 state.renew_at = sent.plus(timing.loop_wait_ms().min(timing.ttl_ms() / 3));
                 let read_only = state.read_only;
                 drop(state);
-                // In pause the operator is responsible for PostgreSQL. (HA-130)
+                // In pause the operator is responsible for PostgreSQL.
                 if !settings.pause && !read_only && !is_mutated(Mutation::IgnoreLeaseDeadline) {
                     ports.fence.protect_until(until.minus(DemotionMargins::of(timing).guard));
                 }
-                ports.watchdog.keep_alive(until); // HA-172; in pause it is not armed
+                ports.watchdog.keep_alive(until); // In a pause it is not armed.
                 self.wake_keeper();
             }
             Err(DcsError::NotOwner { holder }) => {

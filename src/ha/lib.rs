@@ -17,8 +17,8 @@
 //! ```
 //!
 //! To read the core, begin with docs/cycle.md, `cycle/situation.rs` and `cycle/perform.rs`. They say when this member
-//! promotes, demotes and releases the leader lock. `cycle/decide.rs` names the file of each situation. These files serve
-//! several situations:
+//! promotes, demotes and releases the leader lock. `cycle/decide.rs` names the file of each situation. These files
+//! serve several situations:
 //!
 //! ```text
 //!  rewind           the data here diverged from the leader's
@@ -69,7 +69,7 @@
 //! | `events` | the queue into the loop |
 //! | `rules` | small decisions from facts alone: eligibility, divergence, slots, schedules, backoffs |
 //!
-//! The rules (`HA-063`, `PG-147`, ...) are those of docs/spec, the terms those of docs/glossary.md.
+//! The terms are those of docs/glossary.md. docs/internals/protocol.md has the invariants, such as INV-2.
 
 #![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 

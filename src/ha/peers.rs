@@ -1,7 +1,7 @@
-//! Asks other members for their state, and checks who answers. (HA-376)
+//! Asks other members for their state, and checks who answers.
 //!
-//! Addresses outlive their members: that of a pod or of a DHCP lease goes to the next machine, which may run the primary
-//! of another cluster.
+//! Addresses outlive their members: that of a pod or of a DHCP lease goes to the next machine, which may run the
+//! primary of another cluster.
 
 use crate::context::{Cycle, PROBE_LIMIT_MS};
 use crate::failsafe;
@@ -20,7 +20,7 @@ pub fn probe_deadline(ports: &Ports) -> Deadline {
     Deadline(ports.clock.now().plus(PROBE_LIMIT_MS))
 }
 
-/// Asks a member's agent and its PostgreSQL at once. True as soon as either answers; false if neither has by `by`. (HA-840)
+/// Asks a member's agent and its PostgreSQL at once. True as soon as either answers; false if neither has by `by`.
 pub async fn has_sign_of_life(ports: &Ports, member: &Member, by: Deadline) -> bool {
     let agent = std::pin::pin!(async {
         let address = member.data.api_url.clone().map(|url| (member.name.clone(), url));
@@ -47,8 +47,8 @@ pub fn known_members(cycle: &Cycle<'_>) -> BTreeMap<MemberName, String> {
     members
 }
 
-/// Asks these members, each at its REST address, as [`Peers::probe`](hathi_model::ports::Peers::probe) does. The answer of
-/// a stranger counts as none.
+/// Asks these members, each at its REST address, as [`Peers::probe`](hathi_model::ports::Peers::probe) does. The answer
+/// of a stranger counts as none.
 pub fn probe_members(
     ports: &Ports,
     view: &ClusterView,
@@ -57,10 +57,10 @@ pub fn probe_members(
 ) -> BoxStream<'static, (MemberName, Probe)> {
     let (settings, system_id) = (ports.configuration.settings(), view.system_id());
     let min_lsn = view.status.optime.0.saturating_sub(settings.maximum_lag_on_failover);
-    // A member of `/sync` may be elected however far it lags. (HA-461)
+    // A member of `/sync` may be elected however far it lags.
     let record = sync::active_record(&settings, view).map(|stored| stored.value.clone());
     let check = move |(name, mut probe): (MemberName, Probe)| {
-        // A member that the leader has left far behind may not know that it has diverged, or may not say so. (HA-374)
+        // A member that the leader has left far behind may not know that it has diverged, or may not say so.
         if let Probe::Answered(status) | Probe::Stopped(status) = &mut probe {
             let is_named = record.as_ref().is_some_and(|record| record.names(&name));
             status.is_diverged |= status.lsn.0 < min_lsn && !is_named;
@@ -78,7 +78,7 @@ pub fn probe_members(
 }
 
 /// Returns a primary of a paused cluster that runs without its agent, by the records or by the answers of the members
-/// that these show as the primary. It takes up to two seconds. (HA-610)
+/// that these show as the primary. It takes up to two seconds.
 pub async fn probe_unmanaged_primary(
     ports: &Ports,
     view: &ClusterView,
@@ -132,7 +132,6 @@ fn identity_mismatch(
 mod tests {
     use super::*;
 
-    /// Proves HA-376.
     #[test]
     fn each_part_of_the_identity_is_compared_if_it_is_there() {
         let judge = |parts: [Option<&str>; 3], system_id| {

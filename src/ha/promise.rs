@@ -1,5 +1,5 @@
-//! Failsafe promises: a member promises a primary without the DCS not to run for leader, for as
-//! long as the primary relies on it. (HA-103, HA-157, INV-15)
+//! Failsafe promises: a member promises a primary without the DCS not to run for leader, for as long as the primary
+//! relies on it. (INV-15)
 //!
 //! A promise and a candidacy exclude each other, and the first one wins. The REST API gives
 //! promises, the election runs in a cycle, and both take the same lock.
@@ -15,17 +15,15 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-/// Duration of a promise in milliseconds.
+/// Duration of a promise in milliseconds. The extra twentieth covers a clock that is 5 % fast.
 pub fn promise_duration_ms(ttl_ms: u64) -> u64 {
     ttl_ms + ttl_ms / 20
 }
 
-/// The ttl of a Patroni member, in seconds. Its requests contain none, so the own ttl counts, and
-/// at least this. (HA-324)
+/// The ttl of a Patroni member, in seconds. Its requests contain none, so the own ttl counts, and at least this.
 const MIN_PATRONI_TTL: u32 = Timing::PATRONIS_SHORTEST_TTL;
 
 /// The longest time that a promise may bind of which nothing else is known, in milliseconds.
-/// (HA-323)
 pub fn max_promise_duration_ms(timing: Timing) -> u64 {
     promise_duration_ms(timing.ttl_ms().max(u64::from(MIN_PATRONI_TTL) * 1000))
 }
@@ -33,7 +31,7 @@ pub fn max_promise_duration_ms(timing: Timing) -> u64 {
 #[derive(Debug, Default)]
 struct PromiseState {
     promise: Option<Promise>,
-    /// The end of what was promised to others than the last caller, who cannot waive that. (HA-999)
+    /// The end of what was promised to others than the last caller, who cannot waive that.
     others_until: Millis,
     /// This member asks for the leader lock, owns it, or may own it unknowingly: no other member
     /// may rely on it.
@@ -45,8 +43,8 @@ struct PromiseState {
 pub struct PromiseGuard(Mutex<PromiseState>);
 
 impl PromiseGuard {
-    /// Gives a promise, unless this member asks for the leader lock itself. `ttl_ms`: the ttl in
-    /// force here. The caller has checked the sender and its `ttl`. (REST-554)
+    /// Gives a promise, unless this member asks for the leader lock itself. `ttl_ms`: the ttl in force here. The caller
+    /// has checked the sender and its `ttl`.
     ///
     /// # Errors
     /// Why not; the caller has to stop its PostgreSQL.
@@ -73,7 +71,7 @@ impl PromiseGuard {
         Ok(())
     }
 
-    /// True if a promise was given less than a ttl ago. For display only. (REST-093)
+    /// True if a promise was given less than a ttl ago. For display only.
     pub fn is_active(&self, now: Millis, ttl_ms: u64) -> bool {
         self.0.lock().promise.as_ref().is_some_and(|promise| now.since(promise.at) < ttl_ms)
     }
@@ -113,8 +111,8 @@ impl Promises for PromiseGuard {
 /// Time in milliseconds after which a leader that still needs a promise is asked again.
 pub const WAIVER_POLL_MS: u64 = 500;
 
-/// Asks the member that has this promise whether it still needs it, and ends the promise if it does not. Otherwise no member
-/// could take over for a ttl after each outage of the DCS, not even in a switchover. (HA-999)
+/// Asks the member that has this promise whether it still needs it, and ends the promise if it does not. Otherwise no
+/// member could take over for a ttl after each outage of the DCS, not even in a switchover.
 pub async fn end_if_waived(ports: &Ports, promise: &Promise, view: &ClusterView, by: Deadline) {
     let FailsafeRequest { name, api_url, .. } = &promise.call;
     let mut answers = ports.peers.heartbeats(vec![(name.clone(), api_url.clone())], None, by);
@@ -126,7 +124,7 @@ pub async fn end_if_waived(ports: &Ports, promise: &Promise, view: &ClusterView,
     }
 }
 
-/// Returns the promise that binds this member, and its end, for an operator who waits for a new leader. (REST-554)
+/// Returns the promise that binds this member, and its end, for an operator who waits for a new leader.
 pub fn describe_promise(ports: &Ports) -> Option<String> {
     let now = ports.clock.now();
     let Promise { call, until, .. } = ports.promises.current_promise(now)?;
@@ -138,8 +136,8 @@ pub fn describe_promise(ports: &Ports) -> Option<String> {
     ))
 }
 
-/// Returns the view with the primary that has this member's promise as the leader, while the
-/// promise binds and the DCS shows no leader lock. (HA-103)
+/// Returns the view with the primary that has this member's promise as the leader, while the promise binds and the DCS
+/// shows no leader lock.
 pub fn with_promised_leader(
     view: Arc<ClusterView>,
     promise: Option<Promise>,
@@ -185,7 +183,7 @@ mod tests {
         }
     }
 
-    /// Proves HA-157 and INV-15: a promise and a candidacy exclude each other.
+    /// Proves INV-15.
     #[test]
     fn a_promise_and_a_candidacy_exclude_each_other() {
         let promise_guard = PromiseGuard::default();
@@ -207,8 +205,7 @@ mod tests {
         );
     }
 
-    /// Proves HA-157: the caller's ttl counts if it is the longer one, and no request shortens an
-    /// earlier promise.
+    /// The caller's ttl counts if it is the longer one, and no request shortens an earlier promise.
     #[test]
     fn the_longer_ttl_binds() {
         let promise_guard = PromiseGuard::default();
@@ -222,8 +219,7 @@ mod tests {
         );
     }
 
-    /// Proves HA-324: a request of a Patroni member binds for Patroni's minimum ttl, however short
-    /// the ttl here is.
+    /// Such a request binds for Patroni's minimum ttl, however short the ttl here is.
     #[test]
     fn a_request_without_a_ttl_is_patronis() {
         let promise_guard = PromiseGuard::default();
@@ -246,7 +242,7 @@ mod tests {
         );
     }
 
-    /// Proves HA-156 (the body): Patroni can read the request, and this agent can read Patroni's.
+    /// Patroni can read the request, and this agent can read Patroni's.
     #[test]
     fn the_body_is_patronis() {
         let sent = r#"{"name":"pg1","conn_url":"postgres://h:5432/postgres",

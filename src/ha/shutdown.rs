@@ -1,4 +1,4 @@
-//! Shutdown of the agent: stops PostgreSQL and releases the leader lock. (HA-140)
+//! Shutdown of the agent: stops PostgreSQL and releases the leader lock.
 //!
 //! The keeper continues to renew the lease while PostgreSQL shuts down, so a slow shutdown does not
 //! lose the lock. The lock is released only when nothing can be written here any more.
@@ -24,7 +24,7 @@ use hathi_model::ports::Ports;
 use hathi_model::task::TaskReport;
 use std::sync::Arc;
 
-/// The time that a cancelled task has to end. (PG-091)
+/// The time that a cancelled task has to end.
 const CANCEL_LIMIT_MS: u64 = 12_000;
 /// Time limit in milliseconds for the last read of the DCS.
 const READ_LIMIT_MS: u64 = 2_000;
@@ -62,8 +62,8 @@ pub async fn stop(
     exit
 }
 
-/// True if the cluster is paused. An operator may have begun or ended the pause since the last cycle, so the DCS decides
-/// if it answers. A primary that is left running after the end of a pause would not be fenced. (HA-140)
+/// True if the cluster is paused. An operator may have begun or ended the pause since the last cycle, so the DCS
+/// decides if it answers. A primary that is left running after the end of a pause would not be fenced.
 async fn is_paused(ports: &Ports, lease: &Lease) -> bool {
     let settings = ports.configuration.settings();
     let by = bounded_deadline(lease, &settings, ports.clock.now(), READ_LIMIT_MS);
@@ -90,7 +90,7 @@ pub async fn stop_after_fatal_error(
     exit
 }
 
-/// `planned`: there is time for the routers and for a successor. (REST-503, HA-465)
+/// `planned`: there is time for the routers and for a successor.
 async fn stop_postgres(
     ports: &Ports,
     lease: &Arc<Lease>,
@@ -126,7 +126,8 @@ async fn stop_postgres(
     } else if pg.alive {
         loop_state.is_withdrawn_from_sync = true;
         if loop_state.name.may_publish() {
-            member_record::withdraw_from_sync(ports).await; // HA-197
+            // Otherwise commits would wait for this standby until the leader notices its stop.
+            member_record::withdraw_from_sync(ports).await;
             let limit_ms = ports.configuration.settings().catch_up_timeout_ms;
             shorten_recovery(ports, if planned { limit_ms.min(SHUTDOWN_LIMIT_MS) } else { 0 })
                 .await;
@@ -137,7 +138,7 @@ async fn stop_postgres(
         let by = Deadline(now.plus(timing.retry_timeout_ms()));
         let _ = lease.release(ports, None, by).await;
     }
-    ports.postgres.report_demotion(); // PG-089
+    ports.postgres.report_demotion();
     ports.fence.disarm();
     ports.watchdog.disable();
     let now = ports.clock.now();

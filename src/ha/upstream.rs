@@ -5,7 +5,8 @@ use crate::rules::cascade;
 use hathi_dcs::{Member, MemberName, Role, State};
 use hathi_model::upstream::Upstream;
 
-/// The member that `replicatefrom` names while WAL can come from it, else the leader. `None`: `nostream` is set, or the address is unknown.
+/// The member that `replicatefrom` names while WAL can come from it, else the leader. `None`: `nostream` is set, or the
+/// address is unknown.
 pub fn choose_upstream(cycle: &Cycle<'_>, leader: &MemberName) -> Option<Upstream> {
     if cycle.settings.nostream {
         return None;
@@ -20,8 +21,8 @@ pub fn remote_primary(cycle: &Cycle<'_>) -> Option<Upstream> {
     cycle.settings.standby_cluster.as_ref().map(hathi_model::settings::RemotePrimary::remote)
 }
 
-/// True if the owner of the leader lock is still a standby. PostgreSQL rejects a base backup of a server that was promoted
-/// meanwhile, and only at its end. (HA-378)
+/// True if the owner of the leader lock is still a standby. PostgreSQL rejects a base backup of a server that was
+/// promoted meanwhile, and only at its end.
 pub fn is_promotion_pending(cycle: &Cycle<'_>) -> bool {
     let role = cycle.view.leader_member().and_then(|leader| leader.data.role);
     cycle.settings.standby_cluster.is_none()
@@ -35,7 +36,7 @@ pub fn is_promotion_pending(cycle: &Cycle<'_>) -> bool {
 const MAX_SOURCE_LAG: u64 = 1 << 30;
 
 /// The member to copy the data from: a running one with the tag `clonefrom` that is close to the leader, else the
-/// leader. One of these in this member's site goes before all others. (PG-120, PG-639, HA-407)
+/// leader. One of these in this member's site goes before all others.
 pub fn clone_source(cycle: &Cycle<'_>) -> Option<Upstream> {
     let leader = cycle.view.leader_name()?;
     let mut sources: Vec<_> = cycle

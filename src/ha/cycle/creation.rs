@@ -1,5 +1,5 @@
-//! Decides whether a member without data may create a cluster. A DCS without `initialize` may be new, or may have lost its
-//! records. (HA-456, HA-457)
+//! Decides whether a member without data may create a cluster. A DCS without `initialize` may be new, or may have lost
+//! its records.
 //!
 //! A member that has seen data needs a permit. `hathi init` puts the first permit on the volume of the data, so a node
 //! without that volume has none.
@@ -16,14 +16,13 @@ fn member_with_data<'a>(view: &'a ClusterView, me: &MemberName) -> Option<&'a Me
     Some(&member.name)
 }
 
-/// True if the DCS has only what `hathi ctl remove` leaves: a `/history` without rows. (HA-457)
+/// True if the DCS has only what `hathi ctl remove` leaves: a `/history` without rows.
 fn is_removed(view: &ClusterView) -> bool {
     let has_empty_history = view.history.readable && view.history.entries.is_empty();
     has_empty_history && view.config.is_none() && view.status.optime == Lsn(0)
 }
 
 /// Remembers that the cluster has data, in the loop state and on the disk. A bootstrap that may still fail shows none.
-/// (HA-456)
 pub fn observe(cycle: &mut Cycle<'_>) {
     let (view, pg) = (&cycle.view, &cycle.pg);
     let has_own_data = pg.data_dir == DataDirContent::Present
@@ -81,7 +80,6 @@ mod tests {
     use super::*;
     use hathi_dcs::{Version, ViewBuilder};
 
-    /// Proves HA-456, HA-457.
     #[test]
     fn a_cluster_is_created_only_if_none_is_known_or_an_operator_asks() {
         let marks = |has_seen_data, needs_permit, has_permit| CreationMarks {

@@ -1,5 +1,6 @@
-//! DCS outage: what a primary and a standby do while the DCS does not answer. (section 13 of
-//! docs/spec/ha-loop.md)
+//! DCS outage: what a primary and a standby do while the DCS does not answer.
+//!
+//! No answer is not a refusal: the primary goes on while its lease leaves time for a stop. A standby never acts on it.
 
 use crate::context::Cycle;
 use crate::cycle::leader::{self, OnLockLoss, effect_of_lock_loss};
@@ -14,8 +15,8 @@ use std::sync::Arc;
 /// Time until members that did not agree are asked again, while the lease lasts.
 const FAILSAFE_RETRY_MS: u64 = 1_000;
 
-/// Asks the members to let a restarting primary continue, as for a running one. Otherwise its
-/// restart would be cancelled at the end of the lease. (HA-154, HA-163; the simulator, seed 4144)
+/// Asks the members to let a restarting primary continue, as for a running one. Otherwise its restart would be
+/// cancelled at the end of the lease.
 pub async fn extend_lease_during_task(cycle: &mut Cycle<'_>) {
     let Some(task) = cycle.loop_state.task else { return };
     let is_primary = effect_of_lock_loss(task.kind) == OnLockLoss::CancelAndStop;
@@ -36,15 +37,14 @@ pub async fn extend_lease_during_task(cycle: &mut Cycle<'_>) {
     }
 }
 
-/// Decides when the DCS does not answer, or did not confirm the lock in time. (HA-150 … HA-153,
-/// HA-304)
+/// Decides when the DCS does not answer, or did not confirm the lock in time.
 pub async fn on_dcs_unreachable(cycle: &mut Cycle<'_>) -> Decision {
     if cycle.settings.pause {
         cycle.add_reason("HA-150", "in a pause a DCS outage changes nothing");
         return Decision::line("DCS is not accessible");
     }
     if !cycle.pg.alive {
-        return Decision::line("DCS is not accessible"); // HA-151
+        return Decision::line("DCS is not accessible");
     }
     if !cycle.pg.may_become_primary() {
         cycle.add_reason("HA-152", "a standby waits for the DCS");
@@ -100,15 +100,14 @@ pub async fn on_dcs_unreachable(cycle: &mut Cycle<'_>) -> Decision {
     }
 }
 
-/// Advances the slots of a standby during a DCS outage to the positions of the primary that has its
-/// promise. (HA-152)
+/// Advances the slots of a standby during a DCS outage to the positions of the primary that has its promise.
 async fn advance_slots_from_promise(cycle: &mut Cycle<'_>) {
     let promised = cycle.ports.promises.current_promise(cycle.now());
     if let (Some(promise), ServerStatus::Standby(_)) = (promised, &cycle.pg.server) {
         let mut view = (*cycle.view).clone();
         view.status.slots.extend(promise.call.slots);
         cycle.view = Arc::new(view);
-        // No slot is copied during a DCS outage. (PG-277)
+        // No slot is copied during a DCS outage.
         let _ = cycle.maintain_slots(false).await;
     }
 }

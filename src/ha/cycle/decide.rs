@@ -34,7 +34,7 @@ pub async fn examine_view(cycle: &mut Cycle<'_>) -> Findings {
     if let Some(part) = operation::find_part(cycle).await {
         return Findings { part: Some(part), ..findings };
     }
-    creation::observe(cycle); // HA-456
+    creation::observe(cycle);
     Findings { has_view_changed: !outdated_dcs::observe(cycle).await, ..findings }
 }
 
@@ -73,7 +73,8 @@ pub async fn decide(cycle: &mut Cycle<'_>, findings: &Findings) -> (Situation, O
     }
     let facts = collect_facts(cycle, findings);
     if !facts.has_task && !facts.is_starting {
-        cycle.loop_state.recovery.start_timeout_ms = None; // HA-056
+        // The timeout of a requested restart holds only for that start.
+        cycle.loop_state.recovery.start_timeout_ms = None;
     }
     let (mut current, mut is_paused) = (situation(&facts, None), false);
     let decision = loop {
@@ -122,7 +123,7 @@ async fn decide_in(
             return None;
         }
         (TaskRuns, false) => leader::supervise_task(cycle, task?).await,
-        // HA-162
+        // In a pause the loss of the lock cancels no task.
         (TaskRuns, true) => Decision::line(format!("{} in progress", task?.name)),
         (DcsOutage, _) => dcs_outage::on_dcs_unreachable(cycle).await,
         (Operation, _) => operation::decide(cycle, findings.part.as_ref()?).await,

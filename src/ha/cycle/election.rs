@@ -1,5 +1,4 @@
 //! Election: no member owns the leader lock, and this member decides whether to acquire it.
-//! (section 8 of docs/spec/ha-loop.md)
 
 use crate::context::Cycle;
 use crate::cycle::leader::{detect_missing_promotion_checkpoint, enforce_primary};
@@ -37,8 +36,7 @@ use std::sync::Arc;
 /// Time limit in milliseconds for a change of the upstream.
 const FOLLOW_LIMIT_MS: u64 = 2_000;
 
-/// Acquires the leader lock if this member is the healthiest. PostgreSQL runs here, and no member
-/// owns the lock. (section 8)
+/// Acquires the leader lock if this member is the healthiest. PostgreSQL runs here, and no member owns the lock.
 pub async fn run_election(cycle: &mut Cycle<'_>) -> Decision {
     if let Some(decision) =
         restore_undo::postpone_election(cycle).await.or_else(|| postpone_race(cycle))
@@ -74,7 +72,7 @@ fn next_attempt_at(cycle: &Cycle<'_>) -> Millis {
     now.plus(cycle.loop_state.detach.detached_at.map_or(1_000, |at| (now.since(at) / 4).min(1_000)))
 }
 
-/// Acquires the leader lock, and becomes the leader if that succeeds. (HA-080, HA-081)
+/// Acquires the leader lock, and becomes the leader if that succeeds.
 pub async fn acquire_lock(cycle: &mut Cycle<'_>) -> Decision {
     if let Some(decision) = freshness::ensure_fresh(cycle).await {
         return decision;
@@ -87,7 +85,6 @@ pub async fn acquire_lock(cycle: &mut Cycle<'_>) -> Decision {
         return on_race_refused(cycle, why).await;
     }
     // From here on this member gives no failsafe promise; one that it gave a moment ago is kept.
-    // (HA-103)
     if !cycle.ports.promises.suspend_promises(cycle.now()) {
         cycle.add_reason("HA-103", "I promised a primary without the DCS not to run for leader");
         let at = cycle.now().plus(1_000);
@@ -121,7 +118,7 @@ pub async fn acquire_lock(cycle: &mut Cycle<'_>) -> Decision {
             Decision::line("following the new leader, which acquired the lock first").again_at(at)
         }
         Err(error) => {
-            // This member may own the lock now: the next cycle asks. (DCS-025)
+            // This member may own the lock now: the next cycle asks.
             cycle.add_reason("HA-080", format!("the race has no known outcome: {error}"));
             cycle.lock = Lock::Unseen { until: None };
             let at = cycle.now().plus(200);
@@ -147,10 +144,10 @@ async fn is_view_unchanged(cycle: &mut Cycle<'_>) -> bool {
         && cycle.view.sync == before.sync
 }
 
-/// Clears the request that led to this election, and makes PostgreSQL the primary. (HA-080)
+/// Clears the request that led to this election, and makes PostgreSQL the primary.
 async fn on_lock_acquired(cycle: &mut Cycle<'_>) -> Decision {
     cycle.add_reason("HA-080", "acquired the leader key");
-    // In a standby cluster `/sync` bound no member; before a promotion it has to. (HA-099, HA-113)
+    // In a standby cluster `/sync` bound no member; before a promotion it has to.
     let record = cycle.view.sync.as_ref().filter(|_| !cycle.is_standby_cluster());
     cycle.loop_state.sync.on_lock_acquired(record.map(|sync| sync.version));
     cycle.lock = cycle.confirmed_lock();
@@ -193,20 +190,20 @@ async fn on_lock_acquired(cycle: &mut Cycle<'_>) -> Decision {
         clear_request(cycle).await;
     }
     if cycle.is_standby_cluster() {
-        return standby_cluster::run_standby_leader(cycle).await; // HA-112
+        return standby_cluster::run_standby_leader(cycle).await;
     }
     detect_missing_promotion_checkpoint(cycle).await;
     enforce_primary(cycle).await
 }
 
-/// Clears the request by which this member was elected. A newer one stays: the next cycle handles it. (HA-080)
+/// Clears the request by which this member was elected. A newer one stays: the next cycle handles it.
 fn clear_request(cycle: &mut Cycle<'_>) -> BoxFuture<'static, ()> {
     let Some(stored) = cycle.view.pending_failover().cloned() else {
         return std::future::ready(()).boxed();
     };
     let (dcs, by) = (cycle.ports.dcs.clone(), cycle.begin_write());
     let request = stored.value;
-    // In pause the candidate is remembered until it is a primary. (HA-061)
+    // In pause the candidate is remembered until it is a primary.
     let remainder =
         if cycle.settings.pause && request.leader.is_some() && request.candidate.is_some() {
             Failover { leader: None, ..request }
@@ -219,8 +216,8 @@ fn clear_request(cycle: &mut Cycle<'_>) -> BoxFuture<'static, ()> {
     .boxed()
 }
 
-/// Demotes a primary that may not lead. A standby keeps its upstream unless it has detached, because cutting the stream
-/// gains nothing else. (HA-082, HA-307)
+/// Demotes a primary that may not lead. A standby keeps its upstream unless it has detached, because the former leader
+/// may live and take its lock back.
 async fn on_race_refused(cycle: &mut Cycle<'_>, why: &str) -> Decision {
     if cycle.pg.is_primary && !is_mutated(Mutation::KeepAfterLoss) {
         let line = format!("demoting self: {why}");
@@ -228,7 +225,7 @@ async fn on_race_refused(cycle: &mut Cycle<'_>, why: &str) -> Decision {
     }
     let at = next_attempt_at(cycle);
     if cycle.settings.standby_cluster.is_some() && !cycle.pg.is_primary {
-        return standby_cluster::follow_without_leader(cycle).await.again_at(at); // HA-111
+        return standby_cluster::follow_without_leader(cycle).await.again_at(at);
     }
     let line = format!("{RACE_REFUSED} i am not the healthiest node: {why}");
     if cycle.loop_state.follower.may_follow_remote && !cycle.pg.is_primary {
@@ -244,7 +241,7 @@ async fn on_race_refused(cycle: &mut Cycle<'_>, why: &str) -> Decision {
 /// The rule that keeps a member from leading, and the reason in words.
 pub type RaceRefusal = (&'static str, String);
 
-/// Checks whether this member may lead. The first rule that forbids it decides. (section 8.2)
+/// Checks whether this member may lead. The first rule that forbids it decides.
 async fn check_eligibility(cycle: &mut Cycle<'_>) -> Result<(), RaceRefusal> {
     let now = cycle.now();
     let ttl = cycle.settings.timing.ttl_ms();
@@ -270,6 +267,8 @@ async fn check_eligibility(cycle: &mut Cycle<'_>) -> Result<(), RaceRefusal> {
             }
             let timeline = *timeline;
             let Some(cluster) = cluster_timeline.filter(|cluster| timeline < *cluster) else {
+                // `/history` is not enough: an etcd leader that continues after a standstill ends every lease, also
+                // that of a new leader whose row is still missing.
                 return gate::check_running_server(cycle)
                     .await
                     .map_or(Ok(()), |why| Err(("HA-087", why)));
@@ -298,7 +297,7 @@ async fn check_eligibility(cycle: &mut Cycle<'_>) -> Result<(), RaceRefusal> {
     }
 }
 
-/// Checks this member's own reasons against leading, as far as they count. (HA-970)
+/// Checks this member's own reasons against leading, as far as they count.
 async fn check_fitness(
     cycle: &mut Cycle<'_>,
     counts: impl Fn(Unfit) -> bool,
@@ -313,20 +312,18 @@ async fn check_fitness(
 fn is_named_in_sync(cycle: &Cycle<'_>) -> bool {
     let record = match config_source::unknown_reason(&cycle.settings, &cycle.view) {
         // Without the configuration only `/sync` shows whether the cluster is synchronous.
-        // (CFG-494)
         Some(_) => cycle.view.sync.as_ref().filter(|sync| sync.value.leader.is_some()),
         None => active_record(&cycle.settings, &cycle.view),
     };
     record.is_none_or(|sync| sync.value.names(cycle.my_name()))
 }
 
-/// The `/sync` that binds this election, if there is one. (8.2, 8.3)
+/// The `/sync` that binds this election, if there is one.
 fn sync_constraint(cycle: &Cycle<'_>) -> Option<SyncConstraint> {
     SyncConstraint::of(&cycle.settings, &cycle.view)
 }
 
-/// Checks whether this member may lead when an operator requested a switchover or failover and
-/// there is no leader. (HA-075)
+/// Checks whether this member may lead when an operator requested a switchover or failover and there is no leader.
 pub async fn check_manual_race(
     cycle: &mut Cycle<'_>,
     request: &Failover,
@@ -334,7 +331,7 @@ pub async fn check_manual_race(
     if let Some(at) = &request.scheduled_at {
         match cycle.schedule_state(at) {
             ScheduleState::Now => {}
-            // Too early or too late: the request decides nothing. (HA-074)
+            // Too early or too late: the request decides nothing.
             ScheduleState::Later(_) | ScheduleState::Stale | ScheduleState::Paused => {
                 return compare_with_peers(cycle, None).await;
             }
@@ -342,7 +339,8 @@ pub async fn check_manual_race(
     }
     if request.leader.is_some() && !is_named_in_sync(cycle) {
         if !cycle.settings.pause && is_leaderless_for_ttl(cycle) {
-            return compare_with_peers(cycle, None).await; // HA-466
+            // The synchronous members have had their time, so the request excludes no member any more.
+            return compare_with_peers(cycle, None).await;
         }
         return Err(("HA-090", "a switchover, and I am not among the synchronous members".into()));
     }
@@ -353,7 +351,7 @@ pub async fn check_manual_race(
             let standby = match &cycle.pg.server {
                 ServerStatus::Standby(standby) => standby,
                 ServerStatus::Primary { .. } => return Ok(()),
-                // In a pause this has not been checked before. (HA-085)
+                // In a pause this has not been checked before.
                 ServerStatus::Down | ServerStatus::Starting | ServerStatus::Unresponsive(_) => {
                     return Err(("HA-085", "PostgreSQL does not answer here".into()));
                 }
@@ -384,7 +382,7 @@ pub async fn check_manual_race(
             overrules_gate: request.leader.is_none(),
             accepts_unnamed: false,
         };
-        // In a switchover the others do not wait for a candidate that `/sync` excludes. (HA-090)
+        // In a switchover the others do not wait for a candidate that `/sync` excludes.
         let may_race = request.leader.is_none()
             || sync_constraint(cycle).is_none_or(|constraint| constraint.record.names(candidate));
         let view = failsafe::eligible_members(cycle);
@@ -430,9 +428,8 @@ pub async fn check_manual_race(
     compare_with_peers(cycle, Some(request)).await
 }
 
-/// True if there has been no leader for more than a ttl. The requested candidate had that long, and
-/// something that only the candidate can see prevented it. An operator did not ask for a cluster
-/// without a leader. (HA-075)
+/// True if there has been no leader for more than a ttl. The requested candidate had that long, and something that only
+/// the candidate can see prevented it. An operator did not ask for a cluster without a leader.
 fn is_leaderless_for_ttl(cycle: &mut Cycle<'_>) -> bool {
     let ttl_ms = cycle.settings.timing.ttl_ms();
     is_leaderless_for(cycle, ttl_ms)
@@ -444,10 +441,9 @@ fn is_leaderless_for(cycle: &mut Cycle<'_>, limit_ms: u64) -> bool {
     leaderless.for_ms > limit_ms
 }
 
-/// Deletes a request that names this member, because a rule keeps it from leading that no waiting
-/// will change. Patroni members would wait for a named candidate that answers, whatever its
-/// timeline; without the request they elect another leader. In a pause they would not, so the
-/// request stays. (HA-075 row 4; the simulator, seed 3668)
+/// Deletes a request that names this member, because a rule keeps it from leading that no waiting will change. Patroni
+/// members would wait for a named candidate that answers, whatever its timeline; without the request they elect another
+/// leader. In a pause they would not, so the request stays.
 async fn withdraw_candidacy(cycle: &mut Cycle<'_>) {
     let me = cycle.my_name().clone();
     let names_me = cycle.view.pending_failover().is_some_and(|request| {
@@ -463,9 +459,8 @@ async fn withdraw_candidacy(cycle: &mut Cycle<'_>) {
     }
 }
 
-/// Asks the last leader whether it still runs as a primary, because a DCS can take the lock from a
-/// living primary. A candidate that an operator chose asks as well. For a failover in a pause the operator is
-/// responsible. (HA-075, INV-2)
+/// Asks the last leader whether it still runs as a primary, because a DCS can take the lock from a living primary. A
+/// candidate that an operator chose asks as well. For a failover in a pause the operator is responsible. (INV-2)
 async fn check_last_leader_demoted(cycle: &mut Cycle<'_>) -> Result<(), RaceRefusal> {
     let Some(view) = cycle.loop_state.last_leader_view.clone() else { return Ok(()) };
     let last = view.leader_name().filter(|name| *name != cycle.my_name());
@@ -482,10 +477,9 @@ async fn check_last_leader_demoted(cycle: &mut Cycle<'_>) -> Result<(), RaceRefu
     Ok(())
 }
 
-/// Asks all members of `/failsafe` whether they are primaries, after a restart of this agent. The
-/// agent may have given a promise before the restart, and an operator's request does not cancel
-/// that. Until the longest possible promise has expired, every one of these members must answer
-/// that it is no primary. (HA-323)
+/// Asks all members of `/failsafe` whether they are primaries, after a restart of this agent. The agent may have given
+/// a promise before the restart, and an operator's request does not cancel that. Until the longest possible promise has
+/// expired, every one of these members must answer that it is no primary.
 async fn check_failsafe_primaries(cycle: &mut Cycle<'_>) -> Result<(), RaceRefusal> {
     if !failsafe::may_have_promised(cycle) {
         return Ok(());
@@ -513,9 +507,8 @@ fn unreachable_failsafe_member(peer: &MemberName, why: &str) -> RaceRefusal {
 /// has beyond the answer does not count, because the peer may have it, too.
 ///
 /// A synchronous cluster waits until the WAL ends: after its answer the peer may confirm more commits.
-/// (HA-095 e)
 ///
-/// The position of the replay is renewed for the same reason. (HA-848)
+/// The position of the replay is renewed for the same reason.
 async fn refresh_own_position(
     cycle: &mut Cycle<'_>,
     me: &LocalCandidate,
@@ -535,21 +528,21 @@ async fn refresh_own_position(
     }
 }
 
-/// Number of races in a row, about a second apart, that a member with a proof still leaves to a better one after a ttl without a
-/// leader. (HA-466)
+/// Number of races in a row, about a second apart, that a member with a proof still leaves to a better one after a ttl
+/// without a leader.
 const RACES_TO_YIELD: u32 = 5;
-/// Time in milliseconds for which an updated member goes first. A longer wait would cost more than the second switchover.
-/// (HA-474)
+/// Time in milliseconds for which an updated member goes first. A longer wait would cost more than the second
+/// switchover.
 const UPDATED_FIRST_MS: u64 = 900;
-/// Time in milliseconds for which a member that has replayed more goes first. It may need that long to detach, and it may be
-/// unable to lead for a reason that its answer does not show. (HA-848)
+/// Time in milliseconds for which a member that has replayed more goes first. It may need that long to detach, and it
+/// may be unable to lead for a reason that its answer does not show.
 const REPLAYED_FIRST_MS: u64 = 3_000;
-/// Time in milliseconds for which a member that is fit to take over goes first. It may run Patroni, and wait for this one
-/// because of a priority. (HA-972)
+/// Time in milliseconds for which a member that is fit to take over goes first. It may run Patroni, and wait for this
+/// one because of a priority.
 const FIT_FIRST_MS: u64 = 5_000;
 
-/// Compares this member with all others, which are asked at the same time. The first answer that
-/// forbids this member to lead decides. (section 8.3; HA-095, HA-311)
+/// Compares this member with all others, which are asked at the same time. The first answer that forbids this member to
+/// lead decides.
 async fn compare_with_peers(
     cycle: &mut Cycle<'_>,
     request: Option<&Failover>,
@@ -566,7 +559,7 @@ async fn compare_with_peers(
     let constraint = criteria.constraint.clone();
     let mut me = local_candidate(cycle)?;
     set_preferences(cycle, request, &mut me, &mut criteria);
-    // The better member may be cut off from the DCS, or may run Patroni and refuse. (HA-466)
+    // The better member may be cut off from the DCS, or may run Patroni and refuse.
     let is_overdue = criteria.do_votes_decide && is_leaderless_for_ttl(cycle);
     let yielded_races = std::mem::take(&mut cycle.loop_state.election.yielded_races);
     let refusal = |ineligible: Ineligible| (ineligible.rule(), ineligible.to_string());
@@ -615,7 +608,7 @@ async fn compare_with_peers(
             );
             return Err(("HA-451", why));
         }
-        // The peer's position counts as a vote whether or not the peer may win. (HA-095 g)
+        // The peer's position counts as a vote whether or not the peer may win.
         if let (Some(constraint), Some(count)) = (&constraint, &mut count)
             && (constraint.record.names(&peer) || failsafe_map.contains_key(&peer))
         {
@@ -630,7 +623,7 @@ async fn compare_with_peers(
     if let (Some(constraint), Some(count)) = (&constraint, &count) {
         match (check_votes(cycle, constraint, count).await?, passed_over) {
             (Proof::Voters, None) => {}
-            // What kept both members from leading may have ended only now.
+            // Yield a few more rounds: the preferred member may just have become eligible.
             (Proof::Voters, Some(why)) if yielded_races < RACES_TO_YIELD => {
                 cycle.loop_state.election.yielded_races = yielded_races + 1;
                 return Err(refusal(why));
@@ -650,9 +643,9 @@ async fn compare_with_peers(
     Ok(())
 }
 
-/// Returns for how many milliseconds from the start of the election an agent that was away passes no member with more WAL.
-/// It cannot tell that `/sync` is from a backup, and the members that can may need one more cycle to reach the DCS. `None`:
-/// it has watched the last leader go, or that time is over. (HA-451; the simulator, seed 1000017679)
+/// Returns for how many milliseconds from the start of the election an agent that was away passes no member with more
+/// WAL. It cannot tell that `/sync` is from a backup, and the members that can may need one more cycle to reach the
+/// DCS. `None`: it has watched the last leader go, or that time is over.
 fn report_wait_ms(cycle: &mut Cycle<'_>) -> Option<u64> {
     let (timing, state) = (cycle.settings.timing, &cycle.loop_state);
     // An agent whose reads succeed has a new view within this time.
@@ -662,8 +655,8 @@ fn report_wait_ms(cycle: &mut Cycle<'_>) -> Option<u64> {
     (was_away && !is_leaderless_for(cycle, wait_ms)).then_some(wait_ms)
 }
 
-/// Sets who goes first among the members that may lead. No commit depends on that, and each preference here ends after a
-/// while, because the preferred member may never take the lock.
+/// Sets who goes first among the members that may lead. No commit depends on that, and each preference here ends after
+/// a while, because the preferred member may never take the lock.
 fn set_preferences(
     cycle: &mut Cycle<'_>,
     request: Option<&Failover>,
@@ -677,7 +670,7 @@ fn set_preferences(
     let backoff_ms = u64::from(cycle.settings.primary_race_backoff) * 1000;
     me.comes_last = me.comes_last && !is_leaderless_for(cycle, backoff_ms + FIT_FIRST_MS);
     criteria.sites = SitePreference::of(&cycle.view, request);
-    // A member of the preferred site may answer, and yet be cut off from the DCS. (HA-404)
+    // A member of the preferred site may answer, and yet be cut off from the DCS.
     if criteria.sites != SitePreference::default() && is_leaderless_for_ttl(cycle) {
         criteria.sites = SitePreference::default();
     }
@@ -699,7 +692,7 @@ struct AskedPeers {
     awaited: BTreeSet<MemberName>,
 }
 
-/// Chooses the members to ask. `must_answer`: that member may still be a primary by a promise of this one. (HA-323)
+/// Chooses the members to ask. `must_answer`: that member may still be a primary by a promise of this one.
 fn choose_peers(
     cycle: &Cycle<'_>,
     request: Option<&Failover>,
@@ -709,17 +702,16 @@ fn choose_peers(
     let outgoing_leader = request.and_then(|request| request.leader.as_ref());
     let old_view = &cycle.loop_state.last_leader_view;
     let mut members = peers::known_members(cycle);
-    // A silent primary would only be waited for. The detachment of its standbys makes its answer needless. (HA-424)
+    // A silent primary would only be waited for. The detachment of its standbys makes its answer needless.
     if let Some(silent) = &cycle.loop_state.detach.silent_primary
         && constraint.is_some_and(|constraint| constraint.is_leader(silent))
         && !must_answer(silent)
     {
         members.remove(silent);
     }
-    // The members whose position counts. Three kinds do not count: a leader that is to be replaced,
-    // members outside `/sync` (8.2), and members outside `/failsafe`, which may not win and for
-    // which the others do not wait (HA-092). All are asked for their role and timeline (HA-374): the DCS may have
-    // taken the lock from a leader before it began to stop.
+    // The members whose position counts. Three kinds do not count: a leader that is to be replaced, members outside
+    // `/sync`, and members outside `/failsafe`, which may not win and for which the others do not wait. All are asked
+    // for their role and timeline: the DCS may have taken the lock from a leader before it began to stop.
     let has_record = |name: &MemberName| {
         old_view.iter().chain([&cycle.view]).any(|view| view.member(name).is_some())
     };
@@ -730,8 +722,8 @@ fn choose_peers(
             && outgoing_leader != Some(*name)
     });
     let compared: BTreeSet<MemberName> = may_win.cloned().collect();
-    // A member that has fallen silent with the primary is asked, but waited for only if votes are missing. (HA-862)
-    // So is one that the leader of a switchover has left out of `/sync`, as it does with a dead standby.
+    // A member that has fallen silent with the primary is asked, but waited for only if votes are missing. So is one
+    // that the leader of a switchover has left out of `/sync`, as it does with a dead standby.
     let is_awaited = |name: &&MemberName| {
         let is_left_out = outgoing_leader.is_some_and(|leader| {
             constraint.is_some_and(|it| it.is_leader(leader) && !it.record.names(name))
@@ -783,8 +775,8 @@ fn local_candidate(cycle: &Cycle<'_>) -> Result<LocalCandidate, RaceRefusal> {
     })
 }
 
-/// False if `/status` is known to be that of a predecessor of the leader of `/sync`. Otherwise a lag behind it shows that this
-/// leader has lost WAL. (HA-461)
+/// False if `/status` is known to be that of a predecessor of the leader of `/sync`. Otherwise a lag behind it shows
+/// that this leader has lost WAL.
 fn may_be_own_status(cycle: &Cycle<'_>, me: &LocalCandidate) -> bool {
     let history = &cycle.view.history;
     let last_promoted = history.entries.last().and_then(|row| row.new_leader.as_ref());
@@ -793,8 +785,8 @@ fn may_be_own_status(cycle: &Cycle<'_>, me: &LocalCandidate) -> bool {
         && !last_promoted.is_some_and(is_other)
 }
 
-/// Checks that the votes prove that this member has every confirmed commit. If they do not, it fetches the WAL that it lacks.
-/// (HA-460, HA-462)
+/// Checks that the votes prove that this member has every confirmed commit. If they do not, it fetches the WAL that it
+/// lacks.
 async fn check_votes(
     cycle: &mut Cycle<'_>,
     constraint: &SyncConstraint,
@@ -818,8 +810,8 @@ async fn check_votes(
     }
 }
 
-/// Streams from a standby that may have confirmed commits which this candidate lacks. That confirms nothing to a primary, so
-/// a detachment still holds. (HA-462)
+/// Streams from a standby that may have confirmed commits which this candidate lacks. That confirms nothing to a
+/// primary, so a detachment still holds.
 async fn catch_up(cycle: &mut Cycle<'_>, source: &MemberName) {
     let settings = &cycle.settings;
     let may_stream = !settings.pause && !settings.nostream && settings.standby_cluster.is_none();
@@ -838,8 +830,8 @@ async fn catch_up(cycle: &mut Cycle<'_>, source: &MemberName) {
     }
 }
 
-/// True if these data have followed no leader since this was a standby cluster, and yet have the number of the cluster's own
-/// timeline. Their position then says nothing about its commits.
+/// True if these data have followed no leader since this was a standby cluster, and yet have the number of the
+/// cluster's own timeline. Their position then says nothing about its commits.
 fn may_have_remote_twin(cycle: &Cycle<'_>) -> bool {
     let led = cycle.loop_state.records.note.as_ref().and_then(|note| note.led_timeline);
     led == Some(lineage::ANY_TIMELINE)
@@ -849,8 +841,8 @@ fn may_have_remote_twin(cycle: &Cycle<'_>) -> bool {
             .is_some_and(|end| Some(end.timeline) == cycle.view.history.cluster_timeline())
 }
 
-/// Checks that the candidate of a switchover has every confirmed commit. As one voter of a quorum it may lack some, if its
-/// stream broke before the leader had stopped. (HA-461)
+/// Checks that the candidate of a switchover has every confirmed commit. As one voter of a quorum it may lack some, if
+/// its stream broke before the leader had stopped.
 async fn check_switchover_votes(cycle: &mut Cycle<'_>) -> Result<(), RaceRefusal> {
     let Some(constraint) = sync_constraint(cycle) else { return Ok(()) };
     let me = local_candidate(cycle)?;
@@ -872,9 +864,8 @@ async fn check_switchover_votes(cycle: &mut Cycle<'_>) -> Result<(), RaceRefusal
     check_votes(cycle, &constraint, &count).await.map(drop)
 }
 
-/// Postpones the election on a standby. An operator's request is not postponed, with or without a
-/// candidate, because the former leader was asked to stop. A primary does not wait either.
-/// (CFG-420)
+/// Postpones the election on a standby. An operator's request is not postponed, with or without a candidate, because
+/// the former leader was asked to stop. A primary does not wait either.
 fn postpone_race(cycle: &mut Cycle<'_>) -> Option<Decision> {
     let backoff_ms = u64::from(cycle.settings.primary_race_backoff) * 1000;
     let ServerStatus::Standby(standby) = cycle.pg.server.clone() else { return None };

@@ -1,4 +1,4 @@
-//! Another member is the leader, and this one follows it. (HA-065, HA-125)
+//! Another member is the leader, and this one follows it.
 
 use crate::context::Cycle;
 use crate::cycle::rewind::rewind_if_needed;
@@ -21,7 +21,7 @@ const STREAMING_POLL_MS: u64 = 500;
 /// The same for the remote primary of a standby cluster.
 const REMOTE_POLL_MS: u64 = 2_000;
 
-/// The upstream this member should follow now, and its role. (HA-125)
+/// The upstream this member should follow now, and its role.
 pub struct FollowPlan {
     /// `None`: no upstream, because none is wanted or none is known.
     pub upstream: Option<Upstream>,
@@ -38,6 +38,7 @@ pub struct FollowPlan {
 /// Runs one cycle as a follower of this leader; demotes PostgreSQL if it is a primary.
 pub async fn follow(cycle: &mut Cycle<'_>, leader: &MemberName) -> Decision {
     if cycle.pg.may_become_primary() && !is_mutated(Mutation::KeepAfterLoss) {
+        // That is immediate in a standby cluster too: a fast stop could last until that cluster is promoted.
         cycle.add_reason("HA-065", format!("a primary without the lock; {leader} holds it"));
         let line = format!("demoting self because {leader} holds the leader lock");
         return Decision::demote(line, DemotionCause::NoLock);
@@ -66,8 +67,8 @@ const UNRESPONSIVE_POLL_MS: u64 = 1_000;
 /// PostgreSQL streams from.
 pub async fn apply_follow_plan(cycle: &mut Cycle<'_>, plan: FollowPlan) -> Decision {
     if let ServerStatus::Unresponsive(why) = &cycle.pg.server {
-        // The role of PostgreSQL is unknown; an operator may have promoted it in a pause. So it is
-        // observed again long before the next cycle would be due. (HA-017)
+        // The role of PostgreSQL is unknown; an operator may have promoted it in a pause. So it is observed again long
+        // before the next cycle would be due.
         let why = format!("PostgreSQL does not answer: {why}");
         cycle.add_reason("HA-017", why);
         let again = cycle.now().plus(UNRESPONSIVE_POLL_MS);
@@ -148,9 +149,8 @@ pub async fn apply_follow_plan(cycle: &mut Cycle<'_>, plan: FollowPlan) -> Decis
         }
         FollowChange::Reload => {
             cycle.add_reason("HA-125", format!("following {}", upstream.name));
-            // First make sure that the leader has all WAL of this member: a different timeline with
-            // the same number would be streamed without an error. One check in a cycle is enough.
-            // (PG-147, HA-881)
+            // First make sure that the leader has all WAL of this member: a different timeline with the same number
+            // would be streamed without an error. One check in a cycle is enough.
             if !was_check_due {
                 cycle.loop_state.rewind.request_check();
                 if let Some(decision) = rewind_if_needed(cycle, &plan.sources, true).await {
@@ -162,7 +162,7 @@ pub async fn apply_follow_plan(cycle: &mut Cycle<'_>, plan: FollowPlan) -> Decis
                     Some(leader) => format!("following {leader} as soon as it is a primary"),
                     None => "following the remote member as soon as it answers".to_owned(),
                 };
-                // After a wait for the promotion, the next one follows without a gap. (HA-880)
+                // After a wait for the promotion, the next one follows without a gap.
                 return Decision::line(line).again_at(began.plus(500).max(cycle.now()));
             }
             let by = cycle.deadline(2_000);
@@ -217,8 +217,8 @@ fn schedule_after_reload(
     line.again_at(now.plus(upstream.map_or(STREAMING_POLL_MS, streaming_poll_ms)))
 }
 
-/// Ends the stream and follows no upstream. Either `nostream` was set while this standby streamed,
-/// and an archive feeds it (PG-211), or the stream is not the continuation of its own WAL (PG-147).
+/// Ends the stream and follows no upstream. Either `nostream` was set while this standby streamed, and an archive feeds
+/// it, or the stream is not the continuation of its own WAL.
 pub async fn stop_streaming(
     cycle: &mut Cycle<'_>,
     (rule, why): (&'static str, &'static str),
@@ -242,9 +242,8 @@ pub async fn stop_streaming(
     }
 }
 
-/// Handles a standby whose next WAL the upstream has removed; it would ask for that WAL for ever.
-/// An archive may still have it. Otherwise only a new copy helps, which is made unasked only if the
-/// configuration says so. (HA-316, INV-20)
+/// Handles a standby whose next WAL the upstream has removed; it would ask for that WAL for ever. An archive may still
+/// have it. Otherwise only a new copy helps, which is made unasked only if the configuration says so. (INV-20)
 async fn handle_missing_wal(
     cycle: &mut Cycle<'_>,
     upstream: &Upstream,
@@ -287,7 +286,7 @@ async fn handle_missing_wal(
 const ARCHIVE_STALL_LIMIT_MS: u64 = 60_000;
 
 /// Starts a delta copy for a standby that has replayed all it can get. It needs no permission, because the data stay
-/// until better ones are proved. (HA-360)
+/// until better ones are proved.
 async fn try_delta_copy(cycle: &mut Cycle<'_>, leader: Option<&MemberName>) -> Option<Decision> {
     if !cycle.pg.tries_delta_copy || cycle.settings.pause {
         return None;
@@ -296,7 +295,7 @@ async fn try_delta_copy(cycle: &mut Cycle<'_>, leader: Option<&MemberName>) -> O
     let mut may_copy_all = is_wal_gone && cycle.settings.reinitialize_without_wal;
     let is_stalled = match &cycle.pg.server {
         ServerStatus::Standby(standby) if standby.from_archive => {
-            // The archive may only be out of reach. (CFG-493)
+            // The archive may only be out of reach.
             may_copy_all = false;
             let follower = &mut cycle.loop_state.follower;
             follower.archive_stall_ms(standby.replayed?, standby.replay_paused, now)
@@ -327,10 +326,9 @@ async fn try_delta_copy(cycle: &mut Cycle<'_>, leader: Option<&MemberName>) -> O
     Some(Decision::task(line, Task::DeltaCopy { leader, fallback, why: ReinitReason::WalIsGone }))
 }
 
-/// Checks again whether this standby can follow, after it has not streamed for `loop_wait`. The old
-/// stream went on between the first check and the change of the upstream, and may have delivered
-/// WAL that the new leader never had. Or two timelines have the same number. Neither ends by
-/// itself. (PG-143)
+/// Checks again whether this standby can follow, after it has not streamed for `loop_wait`. The old stream went on
+/// between the first check and the change of the upstream, and may have delivered WAL that the new leader never had. Or
+/// two timelines have the same number. Neither ends by itself.
 fn recheck_stalled_streaming(cycle: &mut Cycle<'_>) {
     let now = cycle.now();
     if cycle.loop_state.follower.is_recheck_due(now, cycle.settings.timing.loop_wait_ms()) {

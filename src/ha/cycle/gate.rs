@@ -1,4 +1,4 @@
-//! The gate: what a member shows before it becomes a primary, on whatever way. (HA-371 … HA-374)
+//! The gate: what a member shows before it becomes a primary, on whatever way.
 //!
 //! ```text
 //!  an election ─────────────────────► own data, timelines of all members ──┐   positions and votes: election.rs
@@ -39,7 +39,6 @@ pub fn is_overruled(cycle: &Cycle<'_>) -> bool {
 }
 
 /// Judges this member's own data at the beginning of a cycle. The other members learn the result with its position.
-/// (HA-371)
 pub fn judge_own_data(cycle: &mut Cycle<'_>) {
     let end = cycle.pg.wal_end();
     let is_leader = cycle.holds_lock() && matches!(cycle.pg.server, ServerStatus::Primary { .. });
@@ -85,8 +84,8 @@ fn own_ineligibility(cycle: &Cycle<'_>) -> Option<String> {
     if let Some(path) = &cycle.pg.storage.missing_tablespace {
         return Some(format!("the directory {path} of a tablespace is missing or empty"));
     }
-    // A new leader writes `/status` before `/history`, so its position can look like WAL that this member has lost. While
-    // another member leads, a `WalLoss` is therefore only a reason to ask that leader for its history.
+    // A new leader writes `/status` before `/history`, so its position can look like WAL that this member has lost.
+    // While another member leads, a `WalLoss` is therefore only a reason to ask that leader for its history.
     let loss =
         gate.lost_wal.as_ref().filter(|_| !is_led_by_another(cycle)).map(|loss| &loss.evidence);
     let diverged = gate.diverged.as_ref().filter(|_| !is_last_leader_of_records(cycle));
@@ -123,9 +122,9 @@ fn own_ineligibility(cycle: &Cycle<'_>) -> Option<String> {
     Some(format!("I have confirmed WAL up to {confirmed}, and my WAL ends at {}", end.lsn))
 }
 
-/// Returns the evidence that no leader of this cluster has begun the timeline of the data here, unless another member leads.
-/// Such data stay ineligible, and are kept: an operator may have promoted the server in an outage, and clients may have
-/// written to it. (HA-512)
+/// Returns the evidence that no leader of this cluster has begun the timeline of the data here, unless another member
+/// leads. Such data stay ineligible, and are kept: an operator may have promoted the server in an outage, and clients
+/// may have written to it.
 pub async fn check_lineage(cycle: &mut Cycle<'_>) -> Option<String> {
     if !is_in_force(cycle) || is_led_by_another(cycle) {
         return None;
@@ -155,7 +154,7 @@ pub async fn check_lineage(cycle: &mut Cycle<'_>) -> Option<String> {
     Some(why)
 }
 
-/// Returns the evidence that the data here are older than those in which the last server ran. (HA-446)
+/// Returns the evidence that the data here are older than those in which the last server ran.
 fn hidden_wal_reason(cycle: &Cycle<'_>) -> Option<String> {
     let hidden = cycle.loop_state.gate.hidden_wal.filter(|_| is_in_force(cycle))?;
     (cycle.pg.data_dir == DataDirContent::Present).then(|| {
@@ -167,7 +166,7 @@ fn hidden_wal_reason(cycle: &Cycle<'_>) -> Option<String> {
 }
 
 /// Returns the evidence that the control file of a stopped primary is older than its WAL. A crash recovery stays on the
-/// timeline of the control file. A promotion that was cut short leaves the same, on a timeline beyond `served`. (HA-445)
+/// timeline of the control file. A promotion that was cut short leaves the same, on a timeline beyond `served`.
 fn old_control_file_reason(control: &ControlData, end: WalEnd, served: Timeline) -> Option<String> {
     let recovered = control.checkpoint_timeline.max_known(control.min_recovery_timeline);
     (recovered < end.timeline.min(served)).then(|| {
@@ -178,8 +177,8 @@ fn old_control_file_reason(control: &ControlData, end: WalEnd, served: Timeline)
     })
 }
 
-/// True if no other member leads, and `/history` and `/sync` both show this member as the last leader. Then the member from
-/// which it has diverged was a deposed primary that held the lock again for a moment. (HA-382; the simulator, seed 5925)
+/// True if no other member leads, and `/history` and `/sync` both show this member as the last leader. Then the member
+/// from which it has diverged was a deposed primary that held the lock again for a moment.
 fn is_last_leader_of_records(cycle: &Cycle<'_>) -> bool {
     let (view, me) = (&*cycle.view, Some(cycle.my_name()));
     let record = sync::active_record(&cycle.settings, view);
@@ -242,8 +241,8 @@ async fn probe_members(cycle: &mut Cycle<'_>) -> PeerEvidence {
     let is_primary = cycle.pg.is_primary;
     let evaluate = |end: WalEnd| {
         let ahead = answers.iter().find_map(|(peer, probe)| {
-            // Two members may have begun timelines of one number. The position of a former primary therefore proves nothing,
-            // and a standby that cannot tell whose timeline it has is no reason to stop a primary.
+            // Two members may have begun timelines of one number. The position of a former primary therefore proves
+            // nothing, and a standby that cannot tell whose timeline it has is no reason to stop a primary.
             let status = if is_primary { probe.running().ok() } else { probe.status() };
             let status = status.filter(|status| !status.is_diverged && status.in_recovery)?;
             (status.timeline == Some(end.timeline) && status.lsn > end.max_sent_lsn).then(|| {
@@ -272,7 +271,7 @@ async fn probe_members(cycle: &mut Cycle<'_>) -> PeerEvidence {
     }
 }
 
-/// Returns what speaks against this running server as the primary, if it has not been compared in an election. (HA-372)
+/// Returns what speaks against this running server as the primary, if it has not been compared in an election.
 pub async fn check_running_server(cycle: &mut Cycle<'_>) -> Option<String> {
     if let Some(why) = check_lineage(cycle).await {
         return Some(why);
@@ -288,8 +287,8 @@ pub async fn check_running_server(cycle: &mut Cycle<'_>) -> Option<String> {
     evidence.newer_primary.or(loss.filter(|_| is_in_force(cycle)))
 }
 
-/// Forgets a loss of WAL if the standby that showed it has since found that its timeline has only the number of this one.
-/// A standby that has gone on to a later timeline may still have the lost WAL. (HA-373; the simulator, seed 3000004592)
+/// Forgets a loss of WAL if the standby that showed it has since found that its timeline has only the number of this
+/// one. A standby that has gone on to a later timeline may still have the lost WAL.
 async fn recheck_wal_loss(cycle: &mut Cycle<'_>, timeline: Timeline) {
     let standby = cycle.loop_state.gate.lost_wal.as_ref().and_then(|loss| loss.standby.as_ref());
     let address = standby.and_then(|name| peers::known_members(cycle).remove_entry(name));
@@ -305,8 +304,8 @@ async fn recheck_wal_loss(cycle: &mut Cycle<'_>, timeline: Timeline) {
     }
 }
 
-/// Checks a member whose PostgreSQL runs, and that has found the leader lock in its name without an election. `None`: it
-/// may lead. (HA-372)
+/// Checks a member whose PostgreSQL runs, and that has found the leader lock in its name without an election. `None`:
+/// it may lead.
 pub async fn confirm_claim(cycle: &mut Cycle<'_>) -> Option<Decision> {
     let is_answering =
         matches!(cycle.pg.server, ServerStatus::Primary { .. } | ServerStatus::Standby(_));
@@ -337,7 +336,7 @@ fn outdated_timeline_reason(cycle: &Cycle<'_>) -> Option<String> {
     (mine < cluster).then(|| format!("my timeline {mine} is behind the cluster's {cluster}"))
 }
 
-/// Checks a member whose PostgreSQL is down, before anything writes to its data. `None`: it may go on. (HA-373)
+/// Checks a member whose PostgreSQL is down, before anything writes to its data. `None`: it may go on.
 ///
 /// A primary that has lost WAL stays down until another member leads. Its crash recovery would write new WAL at the
 /// positions of the lost one: it could win the election with that, and it could never stream the rest.
@@ -401,7 +400,7 @@ pub async fn check_before_start(
 }
 
 /// True if this leader has just stopped its server cleanly for a handover that failed. It has lost no WAL, and would
-/// only wait for the answer of its dead candidate. (HA-983)
+/// only wait for the answer of its dead candidate.
 fn has_kept_lock(cycle: &Cycle<'_>, control: Option<&ControlData>) -> bool {
     let preparation = cycle.loop_state.switchover.preparation(cycle.now());
     cycle.holds_lock()

@@ -1,7 +1,7 @@
-//! A leader whose PostgreSQL hangs. (HA-470 … HA-472)
+//! A leader whose PostgreSQL hangs.
 //!
-//! A hung server is ended by signals that need no help from it. What follows is the same as after a crash, so the leader
-//! lock is released only when the server is gone.
+//! A hung server is ended by signals that need no help from it. What follows is the same as after a crash, so the
+//! leader lock is released only when the server is gone.
 
 use crate::context::{Cycle, OBSERVATION_LIMIT_MS};
 use crate::decision::{Decision, DemotionCause};
@@ -17,8 +17,8 @@ use hathi_model::ports::Ports;
 use hathi_model::task::TaskKind;
 use hathi_model::testing::mutation::{Mutation, is_mutated};
 
-/// The silence after which a server counts as crashed, in milliseconds. A machine that stands still as a whole keeps its
-/// lock for a ttl, so its server alone gets no less. (HA-470)
+/// The silence after which a server counts as crashed, in milliseconds. A machine that stands still as a whole keeps
+/// its lock for a ttl, so its server alone gets no less.
 pub fn limit_ms(settings: &HaSettings) -> u64 {
     let configured = u64::from(settings.primary_start_timeout) * 1000;
     if is_mutated(Mutation::HangIgnoresTheTtl) {
@@ -50,8 +50,8 @@ fn is_overdue(cycle: &mut Cycle<'_>) -> bool {
     is_hung(&cycle.settings, hang)
 }
 
-/// Replaces the hung server of the owner of the leader lock: by another member, or else by a new start. `None`: it is not
-/// hung. (HA-470)
+/// Replaces the hung server of the owner of the leader lock: by another member, or else by a new start. `None`: it is
+/// not hung.
 pub async fn replace_hung_server(cycle: &mut Cycle<'_>) -> Option<Decision> {
     if !is_overdue(cycle) {
         return None;
@@ -60,7 +60,7 @@ pub async fn replace_hung_server(cycle: &mut Cycle<'_>) -> Option<Decision> {
     if let Some(decision) = freshness::ensure_fresh(cycle).await {
         return Some(decision);
     }
-    // The server may have answered while the members were asked. (The simulator, seed 7698)
+    // The server may have answered while the members were asked.
     cycle.observe_again().await;
     if !is_overdue(cycle) {
         return None;
@@ -76,7 +76,7 @@ pub async fn replace_hung_server(cycle: &mut Cycle<'_>) -> Option<Decision> {
 }
 
 /// Ends the leader's server if a planned stop waits for it in vain. The task then goes on. An operator's failover does
-/// not wait for the limit. (HA-471)
+/// not wait for the limit.
 pub async fn supervise_stop(cycle: &mut Cycle<'_>, task: RunningTask) {
     let is_overdue = is_overdue(cycle);
     // A restart that has reached its start waits for no stop.
@@ -133,7 +133,7 @@ fn kill_server(cycle: &mut Cycle<'_>) {
 }
 
 /// Does for the shutdown of the leader's agent, in which no cycle runs, what [`supervise_stop`] does for a task. Never
-/// ends. (HA-471)
+/// ends.
 pub async fn supervise_shutdown<T>(ports: &Ports) -> T {
     loop {
         let settings = ports.configuration.settings();

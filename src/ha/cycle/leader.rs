@@ -1,5 +1,4 @@
-//! This member owns the leader lock, or just lost it. (sections 7, 9 and 10 of
-//! docs/spec/ha-loop.md)
+//! This member owns the leader lock, or just lost it.
 
 use crate::context::Cycle;
 use crate::cycle::{gate, hang, standby_cluster};
@@ -28,7 +27,6 @@ use hathi_model::task::{Task, TaskKind};
 use hathi_model::testing::mutation::{Mutation, is_mutated};
 
 /// Demotes a primary whose leader lock is gone according to the DCS, with or without a new owner.
-/// (HA-063)
 pub fn on_lock_lost(cycle: &mut Cycle<'_>, holder: Option<MemberName>) -> Decision {
     if !cycle.pg.may_become_primary() {
         return Decision::line("not promoting because failed to update leader lock in DCS");
@@ -42,7 +40,7 @@ pub fn on_lock_lost(cycle: &mut Cycle<'_>, holder: Option<MemberName>) -> Decisi
     Decision::demote(line, DemotionCause::NoLock)
 }
 
-/// Runs the steps of the leader while PostgreSQL runs. (HA-062)
+/// Runs the steps of the leader while PostgreSQL runs.
 pub async fn run_as_leader(cycle: &mut Cycle<'_>) -> Decision {
     if let Some(decision) = gate::confirm_claim(cycle).await {
         return decision;
@@ -82,9 +80,8 @@ pub async fn run_as_leader(cycle: &mut Cycle<'_>) -> Decision {
     decision
 }
 
-/// Demotes a primary whose disk does not complete writes any more. Its processes may not even die,
-/// so the leader lock is not released but expires, and the guard does what is possible before that.
-/// (HA-314)
+/// Demotes a primary whose disk does not complete writes any more. Its processes may not even die, so the leader lock
+/// is not released but expires, and the guard does what is possible before that.
 async fn demote_on_dead_disk(cycle: &mut Cycle<'_>) -> Option<Decision> {
     let stalls_ms = cycle.pg.disk_stalls_ms;
     if !is_disk_dead(&cycle.settings, stalls_ms) || cycle.settings.pause || !cycle.pg.is_primary {
@@ -108,7 +105,7 @@ async fn demote_on_dead_disk(cycle: &mut Cycle<'_>) -> Option<Decision> {
     Some(Decision::demote(line, DemotionCause::DiskUnresponsive))
 }
 
-/// Warns if a recent fast stop took longer than the lease leaves for one. (HA-321)
+/// Warns if a recent fast stop took longer than the lease leaves for one.
 fn warn_of_slow_stop(cycle: &mut Cycle<'_>) {
     let Some(stop_ms) = cycle.pg.fast_stop_ms else { return };
     let margins = DemotionMargins::of(cycle.settings.timing);
@@ -127,8 +124,7 @@ fn warn_of_slow_stop(cycle: &mut Cycle<'_>) {
     );
 }
 
-/// Ends the cycle early because the DCS is slow and the lease runs down. The next cycle deals with
-/// that. (HA-304)
+/// Ends the cycle early because the DCS is slow and the lease runs down. The next cycle deals with that.
 fn end_cycle_early(cycle: &mut Cycle<'_>) -> Decision {
     cycle.add_reason("HA-304", "the lease is running out while the DCS is slow");
     let at = cycle.now();
@@ -136,8 +132,7 @@ fn end_cycle_early(cycle: &mut Cycle<'_>) -> Decision {
         .again_at(at)
 }
 
-/// Writes `/status` after the renewal, if PostgreSQL reported a position. The DCS client skips an
-/// unchanged value. (HA-066)
+/// Writes `/status` after the renewal, if PostgreSQL reported a position. The DCS client skips an unchanged value.
 pub async fn write_status(cycle: &mut Cycle<'_>) {
     let status = slots::status(
         &cycle.settings,
@@ -160,7 +155,7 @@ pub async fn write_status(cycle: &mut Cycle<'_>) {
     }
 }
 
-/// Writes the system identifier and `/config` again if they are missing in the DCS. (HA-007, HA-008)
+/// Writes the system identifier and `/config` again if they are missing in the DCS.
 pub async fn write_missing_records(cycle: &mut Cycle<'_>) {
     if cycle.view.system_id().is_none()
         && let Some(mine) = cycle.pg.system_id.clone()
@@ -186,7 +181,7 @@ pub async fn write_missing_records(cycle: &mut Cycle<'_>) {
     }
 }
 
-/// Makes PostgreSQL a primary, or keeps it one, with the watchdog armed. (HA-100)
+/// Makes PostgreSQL a primary, or keeps it one, with the watchdog armed.
 pub async fn enforce_primary(cycle: &mut Cycle<'_>) -> Decision {
     if let Some(decision) = super::outdated_dcs::replace_records(cycle).await {
         return decision;
@@ -208,7 +203,7 @@ pub async fn enforce_primary(cycle: &mut Cycle<'_>) -> Decision {
                 cycle.ports.postgres.set_role(Role::Primary);
                 cycle.pg.role = Role::Primary;
             }
-            // The promotion by an operator may be older than the lock, so each cycle asks. (HA-795)
+            // The promotion by an operator may be older than the lock, so each cycle asks.
             cycle.ports.postgres.report_role_change();
             let again = sync::reconcile::run(cycle).await;
             if sync::detachment::is_deposed(cycle) {
@@ -227,6 +222,7 @@ pub async fn enforce_primary(cycle: &mut Cycle<'_>) -> Decision {
         }
         ServerStatus::Unresponsive(why) => {
             let why = why.clone();
+            // That alone is no reason for a demotion. `hang` has the limit.
             cycle.add_reason("HA-017", format!("PostgreSQL does not answer: {why}"));
             Decision::line(format!("postgres communication error; I am ({me}), the leader"))
         }
@@ -235,7 +231,7 @@ pub async fn enforce_primary(cycle: &mut Cycle<'_>) -> Decision {
         }
         ServerStatus::Standby(_) => {
             match config_source::unknown_reason(&cycle.settings, &cycle.view) {
-                // The lock dates from before a restart of this agent. (CFG-494)
+                // The lock dates from before a restart of this agent.
                 Some(why) => {
                     cycle.add_reason("CFG-494", why);
                     let line = "released leader key: the configuration of the cluster is not known";
@@ -247,7 +243,7 @@ pub async fn enforce_primary(cycle: &mut Cycle<'_>) -> Decision {
     }
 }
 
-/// Arms the watchdog, unless it is armed or the cluster is paused. (HA-100 step 1, HA-130, HA-172)
+/// Arms the watchdog, unless it is armed or the cluster is paused.
 ///
 /// # Errors
 /// The watchdog is required and does not work: this server must not be a primary.
@@ -266,7 +262,6 @@ pub fn arm_watchdog(cycle: &Cycle<'_>) -> Result<(), String> {
 }
 
 /// Demotes a primary, or releases the leader lock, because a required watchdog does not work.
-/// (HA-100 step 1)
 fn on_watchdog_failure(cycle: &mut Cycle<'_>, why: &str) -> Decision {
     cycle.add_reason("HA-100", format!("the watchdog is required and does not work: {why}"));
     if cycle.pg.is_primary {
@@ -278,10 +273,9 @@ fn on_watchdog_failure(cycle: &mut Cycle<'_>, why: &str) -> Decision {
 }
 
 /// Promotes the standby that owns the leader lock, if every check here passes. No other function asks for a promotion.
-/// (HA-100, HA-101)
 async fn promote(cycle: &mut Cycle<'_>) -> Decision {
     if !cycle.ports.promises.suspend_promises(cycle.now()) {
-        // The lock may be the late result of an election from before the promise. (HA-103)
+        // The lock may be the late result of an election from before the promise.
         cycle.add_reason("HA-103", "I promised a primary without the DCS not to lead");
         let line = "released leader key: another member goes on as the leader";
         return Decision::release(line, ReleaseCause::Promised);
@@ -301,7 +295,7 @@ async fn promote(cycle: &mut Cycle<'_>) -> Decision {
     }
     if let Some(until) = sync::detachment::awaited_stop(cycle) {
         cycle.add_reason("HA-551", "the former primary may still act on the other groups of Citus");
-        // This wait is no lack of progress. (HA-387)
+        // This wait is no lack of progress.
         cycle.loop_state.progress.restart_promotion();
         let line = "postponing promotion until the former primary has stopped";
         return Decision::line(line).again_at(until);
@@ -317,7 +311,7 @@ async fn promote(cycle: &mut Cycle<'_>) -> Decision {
         return Decision::release(line, ReleaseCause::VotersChanged);
     }
     if cycle.settings.pause {
-        // No election has checked this, and the reservation must not vouch for a copy that an operator has named. (HA-510)
+        // No election has checked this, and the reservation must not vouch for a copy that an operator has named.
         gate::check_lineage(cycle).await;
     }
     // Both at once, because no member accepts writes meanwhile.
@@ -331,7 +325,7 @@ async fn promote(cycle: &mut Cycle<'_>) -> Decision {
             return Decision::line(line).again_at(cycle.now().plus(100));
         }
     };
-    // The DCS may lose the reservation, and the machine its power before the next cycle. (HA-512)
+    // The DCS may lose the reservation, and the machine its power before the next cycle.
     if let Some(timeline) = reserved.as_ref().filter(|it| it.from.is_some()).map(|it| it.timeline)
         && let Some(note) = &mut cycle.loop_state.records.note
     {
@@ -361,7 +355,7 @@ async fn promote(cycle: &mut Cycle<'_>) -> Decision {
     Decision::task(line, Task::Promote)
 }
 
-/// Writes the number of the next timeline into `/status`, unless it is there, and returns what the DCS then has. (HA-510)
+/// Writes the number of the next timeline into `/status`, unless it is there, and returns what the DCS then has.
 fn reserve_timeline(
     cycle: &mut Cycle<'_>,
 ) -> BoxFuture<'static, Result<Option<Reservation>, DcsError>> {
@@ -378,11 +372,12 @@ fn reserve_timeline(
     async move { dcs.write_status(&status, expect, by).await.map(|()| status.reservation) }.boxed()
 }
 
-/// The time that a promotion gets with a `primary_start_timeout` of 0, which only forbids a start in place, in milliseconds.
+/// The time that a promotion gets with a `primary_start_timeout` of 0, which only forbids a start in place, in
+/// milliseconds.
 const DEFAULT_PROMOTION_MS: u64 = 300_000;
 
 /// True if the promotion has made no progress for `primary_start_timeout`, and another member can take over. A member
-/// gives way once in an outage: if all are as slow, one of them has to finish. (HA-387)
+/// gives way once in an outage: if all are as slow, one of them has to finish.
 pub async fn is_promotion_overdue(cycle: &mut Cycle<'_>) -> bool {
     let now = cycle.now();
     let limit_ms = match cycle.settings.primary_start_timeout {
@@ -398,8 +393,8 @@ pub async fn is_promotion_overdue(cycle: &mut Cycle<'_>) -> bool {
     may_abandon && on_leader::can_any_member_take_over(cycle).await
 }
 
-/// Leaves the leader lock to another member, because this one does not become a primary. Only a stop takes the request for
-/// a promotion back. (HA-387)
+/// Leaves the leader lock to another member, because this one does not become a primary. Only a stop takes the request
+/// for a promotion back.
 async fn abandon_slow_promotion(cycle: &mut Cycle<'_>) -> Option<Decision> {
     if !is_promotion_overdue(cycle).await {
         return None;
@@ -416,12 +411,11 @@ async fn abandon_slow_promotion(cycle: &mut Cycle<'_>) -> Option<Decision> {
     Some(Decision::demote(line, DemotionCause::PromotionTimedOut))
 }
 
-/// Time without progress after which the archive is taken to have no more WAL for a promotion, in milliseconds. PostgreSQL
-/// asks the archive every five seconds by default.
+/// Time without progress after which the archive is taken to have no more WAL for a promotion, in milliseconds.
+/// PostgreSQL asks the archive every five seconds by default.
 const REPLAY_STALL_LIMIT_MS: u64 = 10_000;
 
 /// Restarts a standby that aims at a timeline whose beginning it does not reach, so that it is promoted from its own.
-/// (HA-381)
 fn leave_dead_timeline(cycle: &mut Cycle<'_>) -> Option<Decision> {
     cycle.update_target_timeline();
     if !target_timeline::blocks_promotion(cycle.loop_state.target_timeline.wanted, &cycle.pg)
@@ -444,8 +438,8 @@ fn leave_dead_timeline(cycle: &mut Cycle<'_>) -> Option<Decision> {
     Some(Decision::task("restarting on my own timeline before the promotion", task))
 }
 
-/// Warns of logical slots that were copied so recently that the former leader may have removed rows
-/// of the system catalogs that their consumers need. (PG-274)
+/// Warns of logical slots that were copied so recently that the former leader may have removed rows of the system
+/// catalogs that their consumers need.
 fn warn_of_unsafe_slots(cycle: &mut Cycle<'_>) {
     let slots = retained_rows::unsafe_slots(&cycle.settings, &cycle.pg).join(", ");
     if !slots.is_empty() {
@@ -457,9 +451,9 @@ fn warn_of_unsafe_slots(cycle: &mut Cycle<'_>) {
     }
 }
 
-/// Notices that the checkpoint after a promotion is missing: the agent that promoted may have died
-/// before it, or an operator promoted in a pause. Published before another member can take this
-/// primary for one that has made its checkpoint. (PG-065, INV-30)
+/// Notices that the checkpoint after a promotion is missing: the agent that promoted may have died before it, or an
+/// operator promoted in a pause. Published before another member can take this primary for one that has made its
+/// checkpoint. (INV-30)
 pub async fn detect_missing_promotion_checkpoint(cycle: &mut Cycle<'_>) {
     let ServerStatus::Primary { timeline, .. } = cycle.pg.server else { return };
     if cycle.loop_state.leader.checked_timeline == Some(timeline) {
@@ -473,7 +467,7 @@ pub async fn detect_missing_promotion_checkpoint(cycle: &mut Cycle<'_>) {
     }
 }
 
-/// Requests the checkpoint after a promotion. It runs in the background, once. (PG-065)
+/// Requests the checkpoint after a promotion. It runs in the background, once.
 fn start_promotion_checkpoint(cycle: &mut Cycle<'_>) {
     let ServerStatus::Primary { .. } = cycle.pg.server else { return };
     if cycle.loop_state.leader.checkpoint != PromotionCheckpoint::Due {
@@ -484,7 +478,7 @@ fn start_promotion_checkpoint(cycle: &mut Cycle<'_>) {
 }
 
 /// Requests a checkpoint for a standby that is about to restart. It runs, and shows in the member record, as the one
-/// after a promotion does. (HA-829)
+/// after a promotion does.
 async fn start_requested_checkpoint(cycle: &mut Cycle<'_>) {
     let ServerStatus::Primary { lsn, .. } = cycle.pg.server else { return };
     let asked = cycle.view.members.iter().filter_map(|it| it.data.preparation.as_ref());
@@ -498,7 +492,7 @@ async fn start_requested_checkpoint(cycle: &mut Cycle<'_>) {
     }
 }
 
-/// Writes `/history` if it lacks the timeline of this primary. (HA-120)
+/// Writes `/history` if it lacks the timeline of this primary.
 async fn write_history(cycle: &mut Cycle<'_>, timeline: Timeline) {
     let corrected = timeline_origin::corrected_history(
         &cycle.loop_state.origin,
@@ -535,8 +529,7 @@ async fn write_history(cycle: &mut Cycle<'_>, timeline: Timeline) {
     let _ = cycle.ports.dcs.write_history(&new, by).await;
 }
 
-/// Decides whether the running task goes on, and enforces the end of the lease while the task
-/// controls PostgreSQL. (HA-160 … HA-164)
+/// Decides whether the running task goes on, and enforces the end of the lease while the task controls PostgreSQL.
 pub async fn supervise_task(cycle: &mut Cycle<'_>, task: RunningTask) -> Decision {
     let line = Decision::line(format!("{} in progress", task.name));
     hang::supervise_stop(cycle, task).await;
@@ -549,7 +542,7 @@ pub async fn supervise_task(cycle: &mut Cycle<'_>, task: RunningTask) -> Decisio
         OnLockLoss::Continue if task.kind == TaskKind::SingleUser => {
             supervise_crash_recovery(cycle, task, line).await
         }
-        OnLockLoss::Continue => line, // HA-161, HA-164
+        OnLockLoss::Continue => line,
         OnLockLoss::Cancel | OnLockLoss::CancelAndStop if cycle.settings.pause => line,
         effect @ (OnLockLoss::Cancel | OnLockLoss::CancelAndStop) => match until {
             Some(until) if !cycle.is_demotion_due(until) => {
@@ -604,7 +597,7 @@ pub(super) fn effect_of_lock_loss(kind: TaskKind) -> OnLockLoss {
     }
 }
 
-/// Cancels the task, once. Its end wakes the HA loop. (HA-162, HA-163)
+/// Cancels the task, once. Its end wakes the HA loop.
 fn cancel_task_on_lock_loss(
     cycle: &mut Cycle<'_>,
     task: RunningTask,
@@ -635,7 +628,6 @@ fn cancel_task_on_lock_loss(
 }
 
 /// Ends a crash recovery that exceeds `primary_start_timeout`, if another member can take over.
-/// (HA-160)
 async fn supervise_crash_recovery(
     cycle: &mut Cycle<'_>,
     task: RunningTask,

@@ -1,8 +1,8 @@
-//! One cycle of the HA loop: observe, decide, act. (section 2 of docs/spec/ha-loop.md)
+//! One cycle of the HA loop: observe, decide, act.
 //!
-//! `situation` names what the cycle has to deal with, `decide` calls the file of that situation, and `perform` carries out
-//! the action that it asks for. A cycle never waits for PostgreSQL's long work: it returns a [`Task`], which runs beside
-//! the cycles.
+//! `situation` names what the cycle has to deal with, `decide` calls the file of that situation, and `perform` carries
+//! out the action that it asks for. A cycle never waits for PostgreSQL's long work: it returns a [`Task`], which runs
+//! beside the cycles.
 
 mod command;
 mod creation;
@@ -94,7 +94,6 @@ pub async fn run_cycle(
         && !is_mutated(Mutation::ActsOnOldObservations)
     {
         // The DCS took long to answer, so the observation of PostgreSQL is too old to decide by.
-        // (HA-325)
         let by = bounded_deadline(lease, &settings, answered, OBSERVATION_LIMIT_MS);
         pg = observe_postgres(ports, lease, loop_state, by).await;
         observed_at.postgres = clock.now();
@@ -105,9 +104,8 @@ pub async fn run_cycle(
     }
 }
 
-/// Observes PostgreSQL. An agent that was killed may have left the watchdog armed, which would
-/// reset a machine on which only a standby runs. The first cycle disarms it at once, without
-/// waiting for the DCS. (HA-179, INV-26; the simulator, seed 18332)
+/// Observes PostgreSQL. An agent that was killed may have left the watchdog armed, which would reset a machine on which
+/// only a standby runs. The first cycle disarms it at once, without waiting for the DCS. (INV-26)
 async fn observe_postgres(
     ports: &Ports,
     lease: &Lease,
@@ -121,7 +119,7 @@ async fn observe_postgres(
         if loop_state.view.is_none() {
             ports.watchdog.disable();
         }
-        // A lease that was lost limits the steps only while something can be written here. (HA-304)
+        // A lease that was lost limits the steps only while something can be written here.
         if lease.guarded_until(now).is_some() {
             lease.end_locally();
         }
@@ -129,8 +127,8 @@ async fn observe_postgres(
     pg
 }
 
-/// Accepts the copy that a watch of the DCS keeps up to date while the cluster has a leader and
-/// nothing happened. A stalled watch would make the record of a namesake look abandoned. (HA-441)
+/// Accepts the copy that a watch of the DCS keeps up to date while the cluster has a leader and nothing happened. A
+/// stalled watch would make the record of a namesake look abandoned.
 fn required_freshness(loop_state: &LoopState, urgent: bool) -> Freshness {
     let has_leader = loop_state.view.as_ref().is_some_and(|(view, _)| !view.is_unlocked());
     if has_leader && !urgent && !loop_state.needs_latest_view && loop_state.name.other.is_none() {
@@ -192,7 +190,7 @@ async fn run_with_view(
     cycle.report_role_change(observed_role, &outcome);
     update_progress(&mut cycle, &outcome);
     crate::sync::detachment::withdraw_if_over(&mut cycle);
-    // The other standbys see a new detachment only after this cycle, and the next one follows at once. (HA-863)
+    // The other standbys see a new detachment only after this cycle, and the next one follows at once.
     if cycle.loop_state.detach.detachment.as_ref().is_none_or(|it| Some(it) == shown.as_ref()) {
         cycle.finish(&mut outcome).await;
     }
@@ -201,7 +199,7 @@ async fn run_with_view(
     cycle.conclude((situation, outcome), view, reply)
 }
 
-/// Runs the cycle when the DCS could not be read. (section 13)
+/// Runs the cycle when the DCS could not be read.
 async fn run_without_dcs(
     ports: &Ports,
     lease: &Arc<Lease>,
@@ -240,7 +238,7 @@ async fn run_without_dcs(
     cycle.conclude(decided, view, reply)
 }
 
-/// Applies a changed `/config` before anything is decided. (HA-002, HA-019)
+/// Applies a changed `/config` before anything is decided.
 async fn apply_configuration(
     ports: &Ports,
     loop_state: &mut LoopState,
@@ -261,9 +259,8 @@ async fn apply_configuration(
     }
 }
 
-/// Applies a ttl below Patroni's minimum of 20 s only while every member reports that it supports
-/// one. A member with a longer ttl would rely on a failsafe promise that this member considers
-/// expired. (HA-324)
+/// Applies a ttl below Patroni's minimum of 20 s only while every member reports that it supports one. A member with a
+/// longer ttl would rely on a failsafe promise that this member considers expired.
 fn agree_on_ttl(
     ports: &Ports,
     loop_state: &mut LoopState,
@@ -307,7 +304,7 @@ impl Cycle<'_> {
 
     /// Tells the callbacks of a role that this cycle has given to the running standby. A task that restarts, stops or
     /// promotes the server runs a callback of its own. A primary is reported only with the leader lock, because its
-    /// callback may take the clients' address from the leader. (HA-795)
+    /// callback may take the clients' address from the leader.
     fn report_role_change(&self, observed_role: Role, outcome: &Outcome) {
         let has_task = self.loop_state.task.is_some() || outcome.start.is_some();
         let is_new_role = self.pg.role != observed_role && self.pg.role != Role::Primary;
@@ -316,9 +313,8 @@ impl Cycle<'_> {
         }
     }
 
-    /// Updates what this member may promise to others. A member that neither owns the leader lock
-    /// nor may own it unknowingly can give failsafe promises again. A primary that owns the lock is
-    /// bound by none. (HA-018, HA-157)
+    /// Updates what this member may promise to others. A member that neither owns the leader lock nor may own it
+    /// unknowingly can give failsafe promises again. A primary that owns the lock is bound by none.
     fn update_race_claim(&mut self, outcome: &Outcome) {
         let running = self.loop_state.task.map(|task| task.kind);
         let next_kind = outcome.start.as_ref().map(Task::kind);
@@ -329,8 +325,8 @@ impl Cycle<'_> {
                 self.loop_state.election.race_view = None;
                 self.ports.promises.forget_promise();
             }
-            // The leader of a standby cluster updates `/status` itself, so a difference since the
-            // election is its own doing. (HA-113; the simulator, seed 2587)
+            // The leader of a standby cluster updates `/status` itself, so a difference since the election is its own
+            // doing.
             Lock::Mine { .. } if self.loop_state.leader.is_standby_leader => {
                 self.loop_state.election.race_view = None
             }
@@ -343,7 +339,7 @@ impl Cycle<'_> {
         }
     }
 
-    /// Ends the cycle: first the replication slots, then the member record. (HA-016, HA-018)
+    /// Ends the cycle: first the replication slots, then the member record.
     async fn finish(&mut self, outcome: &mut Outcome) {
         if self.loop_state.last_seen.copy_choice != self.pg.copy_choice {
             self.loop_state.last_seen.copy_choice.clone_from(&self.pg.copy_choice);
@@ -378,12 +374,13 @@ impl Cycle<'_> {
             }
             automatic_config::adjust(self).await;
         }
-        // A slow DCS must not delay a task. It starts now, and the next cycle publishes the record. (HA-317)
+        // A slow DCS must not delay a task. It starts now, and the next cycle publishes the record.
         if outcome.start.is_some() || self.is_lease_running_out() {
             return self.wake_at(self.now());
         }
         if self.view.member(self.my_name()).is_none() {
-            self.loop_state.published_record = None; // HA-006
+            // The record has expired, so it is written even if its content is the same.
+            self.loop_state.published_record = None;
         }
         let with_positions = self
             .loop_state
@@ -403,7 +400,7 @@ impl Cycle<'_> {
     }
 }
 
-/// Brings the watch over progress up to date. (HA-385)
+/// Brings the watch over progress up to date.
 fn update_progress(cycle: &mut Cycle<'_>, outcome: &Outcome) {
     let LoopState { follower, rewind, gate, .. } = &*cycle.loop_state;
     let end = progress::CycleEnd {

@@ -1,7 +1,7 @@
-//! A member is one agent with one data directory, and not a name. (HA-440 … HA-443)
+//! A member is one agent with one data directory, and not a name.
 //!
-//! The leader lock, `/sync`, the slots and `synchronous_standby_names` have nothing but names, as Patroni needs them. So
-//! the member record says which agent has the name, and this step comes before every other one of a cycle.
+//! The leader lock, `/sync`, the slots and `synchronous_standby_names` have nothing but names, as Patroni needs them.
+//! So the member record says which agent has the name, and this step comes before every other one of a cycle.
 //!
 //! ```text
 //!  the record is another agent's ──► Taken ── it is gone ──► Vacant ── nothing depends on the name ──► Held
@@ -34,7 +34,7 @@ pub async fn judge(cycle: &mut Cycle<'_>) -> Option<Lock> {
     let writer = record_writer(&view, &settings, cycle.loop_state.name.has_seen_own_record);
     let has_name = cycle.loop_state.name.is_held() && cycle.loop_state.name.is_established;
     let claim = match writer {
-        // A backup of the DCS has the record from before a reboot, or that of an earlier machine. (HA-452)
+        // A backup of the DCS has the record from before a reboot, or that of an earlier machine.
         Writer::Other(_) if has_name && outdated_dcs::is_view_outdated(cycle) => {
             cycle.loop_state.published_record = None;
             NameClaim::Held
@@ -55,7 +55,7 @@ pub async fn judge(cycle: &mut Cycle<'_>) -> Option<Lock> {
     Some(view.leader_name().cloned().map_or(Lock::Free, |holder| Lock::Other { holder }))
 }
 
-/// Decides between this agent and the one whose record is there. (HA-441)
+/// Decides between this agent and the one whose record is there.
 async fn contest_record(cycle: &mut Cycle<'_>, record: &MemberData) -> NameClaim {
     let (now, ttl) = (cycle.now(), cycle.settings.timing.ttl_ms());
     let expires_after_ms = (!cycle.settings.member_records_stay).then_some(2 * ttl);
@@ -97,7 +97,7 @@ async fn is_answering(cycle: &mut Cycle<'_>, record: &MemberData) -> bool {
     answer.is_some_and(|(_, probe)| probe.status().is_some())
 }
 
-/// Decides while the record is this agent's, or absent. (HA-442, HA-443)
+/// Decides while the record is this agent's, or absent.
 fn judge_without_other_record(cycle: &mut Cycle<'_>, has_own_record: bool) -> NameClaim {
     let (now, ttl) = (cycle.now(), cycle.settings.timing.ttl_ms());
     let has_lease = cycle.lease.until(now).is_some();
@@ -131,8 +131,8 @@ fn is_lock_in_my_name(cycle: &Cycle<'_>) -> bool {
     cycle.view.leader_name() == Some(cycle.my_name())
 }
 
-/// True if the data show that a lock without a record is this member's. A record may expire before the lock does, and on
-/// Kubernetes it goes with the Pod.
+/// True if the data show that a lock without a record is this member's. A record may expire before the lock does, and
+/// on Kubernetes it goes with the Pod.
 fn has_data_of_leader(cycle: &Cycle<'_>) -> bool {
     let was_primary = matches!(cycle.pg.role, Role::Primary | Role::Demoted);
     cycle.pg.is_primary || (was_primary && cycle.settings.member_records_stay)
@@ -147,8 +147,8 @@ fn has_asked_for_lock(cycle: &Cycle<'_>) -> bool {
     }
 }
 
-/// True if this agent may take the name of one that is gone: that agent can neither lead nor have the only copy of
-/// a commit. (HA-443)
+/// True if this agent may take the name of one that is gone: that agent can neither lead nor have the only copy of a
+/// commit.
 fn can_succeed(cycle: &Cycle<'_>, other: &Sighting) -> bool {
     let volume = |agent: &Option<AgentId>| agent.as_ref().map(|agent| agent.volume.clone());
     // The data were moved here: as a volume, or as files after a clean stop.
@@ -187,7 +187,7 @@ pub async fn stand_by(cycle: &mut Cycle<'_>) -> Option<Decision> {
     let decision = if let Some(task) = cycle.loop_state.task {
         leader::supervise_task(cycle, task).await
     } else if cycle.settings.pause {
-        // The operator controls PostgreSQL, but a standby can stop confirming commits by a reload. (HA-134)
+        // The operator controls PostgreSQL, but a standby can stop confirming commits by a reload.
         pause::disarm(cycle);
         if is_standby && must_not_stream {
             follower::stop_streaming(

@@ -1,10 +1,10 @@
-//! What a restore and an upgrade have in common in a cycle: this member's part, and the key `operation`, which is kept up
-//! to date with this member's copy of it. (HA-503, HA-504)
+//! What a restore and an upgrade have in common in a cycle: this member's part, and the key `operation`, which is kept
+//! up to date with this member's copy of it.
 //!
-//! A DCS that has forgotten a restore or an upgrade would let old data run, and would take the new data for old ones. So
-//! the later record counts, wherever it is. That comes before every situation, because no member may be able to lead
-//! until the record is back.
-//! The copy also names the last operation that was undone, so an old DCS cannot begin that operation again. (HA-591)
+//! A DCS that has forgotten a restore or an upgrade would let old data run, and would take the new data for old ones.
+//! So the later record counts, wherever it is. That comes before every situation, because no member may be able to lead
+//! until the record is back. The copy also names the last operation that was undone, so an old DCS cannot begin that
+//! operation again.
 
 use crate::context::Cycle;
 use crate::cycle::{restore, restore_undo, upgrade};
@@ -107,10 +107,10 @@ pub(super) fn add_copy(records: &mut Operations, copy: &Operations, view: &Clust
         records.removed.clone_from(&copy.removed);
     }
     if !view.has_operation_key() && records.archive_gap.is_none() {
-        records.archive_gap.clone_from(&copy.archive_gap); // HA-742
+        records.archive_gap.clone_from(&copy.archive_gap);
     }
     let is_behind = !is_mutated(Mutation::IgnoresOperationCopy) && records.catch_up(copy);
-    // Nor have the conditions of slots, but an operation may have changed them. (HA-732)
+    // Nor have the conditions of slots, but an operation may have changed them.
     if is_behind || !view.has_operation_key() {
         records.logical_slots.extend(copy.logical_slots.clone());
     }

@@ -1,4 +1,4 @@
-//! The DCS is older than the members, or empty. (HA-450 … HA-455)
+//! The DCS is older than the members, or empty.
 //!
 //! ```text
 //!  the running primary   deletes the old lock, acquires its own, and writes the records again
@@ -28,14 +28,14 @@ use hathi_model::observation::{DataDirContent, DivergedData, ServerStatus};
 use hathi_model::peers::Probe;
 use hathi_model::testing::mutation::{Mutation, is_mutated};
 
-/// Times in milliseconds: until a write is tried again, the limit for the deletion of an old lock, and how long a primary
-/// tries to get the lock back.
+/// Times in milliseconds: until a write is tried again, the limit for the deletion of an old lock, and how long a
+/// primary tries to get the lock back.
 const RETRY_MS: u64 = 200;
 const REVOKE_LIMIT_MS: u64 = 1_500;
 const RECLAIM_LIMIT_MS: u64 = 5_000;
 
-/// Compares the DCS with what this member has seen before, and notes the result in the loop state. False: the view looked
-/// outdated and a second read has changed it, so this cycle must not decide by it.
+/// Compares the DCS with what this member has seen before, and notes the result in the loop state. False: the view
+/// looked outdated and a second read has changed it, so this cycle must not decide by it.
 pub async fn observe(cycle: &mut Cycle<'_>) -> bool {
     let (now, ttl_ms) = (cycle.now(), cycle.settings.timing.ttl_ms());
     cycle.loop_state.records.replaced.take_if(|(at, _)| now.since(*at) > ttl_ms);
@@ -127,7 +127,7 @@ fn leader_timeline(cycle: &Cycle<'_>) -> Option<Timeline> {
     leader.timeline.filter(is_current).filter(|_| leader.role == Some(Role::Primary))
 }
 
-/// Decides whether the records are outdated, and learns from them if they are not. (HA-450, HA-451)
+/// Decides whether the records are outdated, and learns from them if they are not.
 fn judge_records(cycle: &mut Cycle<'_>, note: &mut RecordsNote) {
     let (view, me, leader) = (cycle.view.clone(), cycle.my_name().clone(), leader_timeline(cycle));
     let is_at_work = is_at_work(cycle, leader);
@@ -137,7 +137,7 @@ fn judge_records(cycle: &mut Cycle<'_>, note: &mut RecordsNote) {
     let (optime, sync) = (view.status.optime, sync_record(&view).map(|(_, version)| version));
     let had_own_evidence = cycle.loop_state.records.has_own_evidence();
     let before = cycle.loop_state.records.outdated.take();
-    // What a primary has written under the lock since then is the present, whatever was before.
+    // A newer write by the lock's owner makes the records current.
     let is_rewritten = leader.is_some()
         && before.as_ref().is_some_and(|it| (it.optime, it.sync) != (optime, sync))
         && !outdated_records::is_empty(&view);
@@ -188,7 +188,7 @@ fn is_at_work(cycle: &Cycle<'_>, leader: Option<Timeline>) -> bool {
     }
 }
 
-/// Releases a lock that has come back with the old records. A member that has earned its lock replaces them. (HA-453)
+/// Releases a lock that has come back with the old records. A member that has earned its lock replaces them.
 async fn on_own_lock(cycle: &mut Cycle<'_>) -> Option<Decision> {
     let may_write = cycle.pg.alive && cycle.pg.may_become_primary();
     if may_write && let Some(decision) = gate::confirm_claim(cycle).await {
@@ -204,8 +204,8 @@ async fn on_own_lock(cycle: &mut Cycle<'_>) -> Option<Decision> {
     Some(Decision::release("released leader key: it is from the past", ReleaseCause::OutdatedLock))
 }
 
-/// Gets the leader lock back for the running primary of the cluster's last timeline. Its guard still has the deadline of
-/// its last lease. `None`: it has to stop as any primary without the lock. (HA-452)
+/// Gets the leader lock back for the running primary of the cluster's last timeline. Its guard still has the deadline
+/// of its last lease. `None`: it has to stop as any primary without the lock.
 async fn reclaim_lock(cycle: &mut Cycle<'_>) -> Option<Decision> {
     let outdated = cycle.loop_state.records.outdated.as_ref().filter(|it| !it.is_hearsay)?;
     let limit = outdated.since.plus(RECLAIM_LIMIT_MS);
@@ -239,8 +239,8 @@ async fn reclaim_lock(cycle: &mut Cycle<'_>) -> Option<Decision> {
     Some(election::acquire_lock(cycle).await)
 }
 
-/// Replaces the old `/sync` and `/failover`, before the ordinary steps of a leader build on them. Those write `/status` and
-/// `/history`. `Some`: a write has failed, and the cycle ends. (HA-453)
+/// Replaces the old `/sync` and `/failover`, before the ordinary steps of a leader build on them. Those write `/status`
+/// and `/history`. `Some`: a write has failed, and the cycle ends.
 pub async fn replace_records(cycle: &mut Cycle<'_>) -> Option<Decision> {
     let outdated = cycle.loop_state.records.outdated.clone()?;
     if outdated.optime > Lsn(0) {
@@ -270,8 +270,8 @@ async fn write_records(cycle: &mut Cycle<'_>, outdated: &Outdated) -> Result<(),
     Ok(())
 }
 
-/// Checks whether this standby may lead although the records are outdated. `None`: they are not, or an operator has named
-/// this member since. (HA-454)
+/// Checks whether this standby may lead although the records are outdated. `None`: they are not, or an operator has
+/// named this member since.
 pub async fn check_candidate(cycle: &mut Cycle<'_>) -> Option<Result<(), RaceRefusal>> {
     let state = &cycle.loop_state.records;
     let (outdated, mut note) = (state.outdated.clone()?, state.note.clone()?);
@@ -293,7 +293,7 @@ pub async fn check_candidate(cycle: &mut Cycle<'_>) -> Option<Result<(), RaceRef
         failover_priority: cycle.settings.failover_priority,
         is_synchronous: sync::is_requested(&cycle.settings),
         is_strict: cycle.settings.synchronous.strict,
-        // Even the note's last leader waits, because it may have had a successor. (The simulator, seed 1000001170)
+        // Even the note's last leader waits, because it may have had a successor.
         is_early: cycle.now().since(outdated.since) <= cycle.settings.timing.ttl_ms(),
     };
     let (addresses, by) = (peers::known_members(cycle), cycle.probe_deadline());
@@ -312,7 +312,7 @@ pub async fn check_candidate(cycle: &mut Cycle<'_>) -> Option<Result<(), RaceRef
         let reporters = answers.iter().filter(|(name, _)| is_reporter(name));
         let timelines = reporters.filter_map(|(_, probe)| probe.status()?.timeline);
         note.timeline = timelines.max().max(note.timeline);
-        // The last leader would have seen the newest records itself. (The simulator, seed 36631)
+        // The last leader would have seen the newest records itself.
         note.was_leader = false;
     }
     let verdict = outdated_records::check_candidate(me, &note, &answers);
@@ -322,7 +322,7 @@ pub async fn check_candidate(cycle: &mut Cycle<'_>) -> Option<Result<(), RaceRef
     Some(verdict.map_err(|why| ("HA-454", why)))
 }
 
-/// Keeps data that have diverged from a leader which may have been chosen by old records. (HA-455)
+/// Keeps data that have diverged from a leader which may have been chosen by old records.
 pub fn keep_diverged_data(cycle: &mut Cycle<'_>, divergence: Divergence, leader: &MemberName) {
     let is_diverged = matches!(divergence, Divergence::Diverged(_) | Divergence::OtherHistory(_));
     let note = cycle.loop_state.records.note.as_ref();

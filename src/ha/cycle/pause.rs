@@ -1,5 +1,4 @@
-//! Pause: the operator controls PostgreSQL, and the agent does not. (section 14 of
-//! docs/spec/ha-loop.md)
+//! Pause: the operator controls PostgreSQL, and the agent does not.
 //!
 //! The situations are those of a normal cycle; each function here has what remains of one. Nothing is started, stopped,
 //! demoted or promoted, except for a failover to a candidate that an operator named. `perform` enforces that. (INV-27)
@@ -16,19 +15,19 @@ use hathi_model::decision::Lock;
 use hathi_model::observation::{ControlState, DataDirContent, ServerStatus};
 use hathi_model::testing::mutation::{Mutation, is_mutated};
 
-/// Disarms the guard and the watchdog, because the operator is responsible for PostgreSQL. (HA-004, HA-130)
+/// Disarms the guard and the watchdog, because the operator is responsible for PostgreSQL.
 pub fn disarm(cycle: &Cycle<'_>) {
     cycle.ports.fence.disarm();
     cycle.ports.watchdog.disable();
 }
 
-/// Runs first in the first cycle after a pause. What the operator did meanwhile is unknown, so all
-/// earlier conclusions are checked again, and a renewal of the lease arms the guard. (HA-005,
-/// HA-138)
+/// Runs first in the first cycle after a pause. What the operator did meanwhile is unknown, so all earlier conclusions
+/// are checked again, and a renewal of the lease arms the guard.
 pub async fn on_pause_ended(cycle: &mut Cycle<'_>) {
     cycle.loop_state.pause = PauseState::default();
     cycle.loop_state.rewind = RewindState::Check;
-    cycle.loop_state.slot_maintenance.judged_postmaster = None; // PG-267
+    // The slots that the operator has created meanwhile are judged again.
+    cycle.loop_state.slot_maintenance.judged_postmaster = None;
     cycle.loop_state.follower.forget_leader_timeline();
     cycle.loop_state.leader.checked_timeline = None;
     cycle.loop_state.recovery.ran_single_user = false;
@@ -43,9 +42,8 @@ pub async fn on_pause_ended(cycle: &mut Cycle<'_>) {
     detect_unobserved_promotion(cycle).await;
 }
 
-/// Takes the role of a server that does not answer from its data directory. An operator may have
-/// promoted the server since its last answer, or started it as a primary, and no guard is armed for
-/// it. (HA-138, INV-2; the simulator, seeds 81, 4987)
+/// Takes the role of a server that does not answer from its data directory. An operator may have promoted the server
+/// since its last answer, or started it as a primary, and no guard is armed for it. (INV-2)
 async fn detect_unobserved_promotion(cycle: &mut Cycle<'_>) {
     let is_silent =
         matches!(cycle.pg.server, ServerStatus::Starting | ServerStatus::Unresponsive(_));
@@ -75,14 +73,14 @@ pub async fn on_server_running(cycle: &mut Cycle<'_>) -> Decision {
     cycle.loop_state.pause.owes_restart = false;
     cycle.loop_state.recovery.is_start_pending = false;
     if let ServerStatus::Starting = cycle.pg.server {
-        return Decision::line("PostgreSQL is starting"); // HA-056
+        return Decision::line("PostgreSQL is starting");
     }
     let me = cycle.my_name().clone();
     match cycle.lock.clone() {
         Lock::Mine { .. } if cycle.pg.is_primary => leader::run_as_leader(cycle).await,
         Lock::Mine { .. } => on_standby_with_lock(cycle).await,
         Lock::Free => match check_may_lead(cycle).await {
-            // An operator has named this member, or it led before. (HA-133)
+            // An operator has named this member, or it led before.
             Ok(()) => election::acquire_lock(cycle).await,
             Err((rule, why)) => {
                 if matches!(cycle.pg.server, ServerStatus::Primary { .. }) {
@@ -92,7 +90,7 @@ pub async fn on_server_running(cycle: &mut Cycle<'_>) -> Decision {
                 Decision::line(format!("no action. I am ({me})"))
             }
         },
-        // Whatever the DCS answers, the primary goes on. (HA-063, HA-132)
+        // Whatever the DCS answers, the primary goes on.
         Lock::Lost { .. } if cycle.pg.is_primary && is_mutated(Mutation::PauseDemotes) => {
             leader::on_lock_lost(cycle, None)
         }
@@ -108,7 +106,7 @@ pub async fn on_server_running(cycle: &mut Cycle<'_>) -> Decision {
     }
 }
 
-/// Releases the leader lock if there is no usable data directory; creates none. (HA-013, HA-135)
+/// Releases the leader lock if there is no usable data directory; creates none.
 pub fn on_missing_data(cycle: &mut Cycle<'_>) -> Option<Decision> {
     let what = match &cycle.pg.data_dir {
         DataDirContent::Present => return None,
@@ -126,7 +124,7 @@ pub fn on_missing_data(cycle: &mut Cycle<'_>) -> Option<Decision> {
     Some(Decision::line(what))
 }
 
-/// Releases the leader lock if the data directory belongs to another cluster. (HA-035, HA-037)
+/// Releases the leader lock if the data directory belongs to another cluster.
 pub fn on_foreign_data(cycle: &mut Cycle<'_>) -> Option<Decision> {
     let Some(mine) = cycle.pg.system_id.clone() else {
         cycle.add_reason("HA-035", "the system identifier of the data directory cannot be read");
@@ -141,14 +139,14 @@ pub fn on_foreign_data(cycle: &mut Cycle<'_>) -> Option<Decision> {
     None
 }
 
-/// Leaves a stopped PostgreSQL alone, because the operator who stopped it will start it. One
-/// exception: a server that a requested failover stopped is started as a standby. (HA-040)
+/// Leaves a stopped PostgreSQL alone, because the operator who stopped it will start it. One exception: a server that a
+/// requested failover stopped is started as a standby.
 pub async fn on_server_down(cycle: &mut Cycle<'_>) -> Decision {
     if cycle.pg.state.implies_crash() {
         cycle.ports.postgres.set_state(State::Stopped);
         cycle.pg.state = State::Stopped;
     }
-    cycle.ports.postgres.report_demotion(); // PG-089
+    cycle.ports.postgres.report_demotion();
     if cycle.holds_lock() {
         let line = "removed leader lock because postgres is not running";
         return give_up_lock(cycle, "HA-040", line, ReleaseCause::Paused);
@@ -166,8 +164,8 @@ pub async fn on_server_down(cycle: &mut Cycle<'_>) -> Decision {
     Decision::line("postgres is not running")
 }
 
-/// Handles a standby that owns the leader lock: finishes a promotion that an operator asked for,
-/// goes on as a standby leader, or releases the lock. (HA-061, HA-131)
+/// Handles a standby that owns the leader lock: finishes a promotion that an operator asked for, goes on as a standby
+/// leader, or releases the lock.
 async fn on_standby_with_lock(cycle: &mut Cycle<'_>) -> Decision {
     if let ServerStatus::Unresponsive(why) = &cycle.pg.server {
         // PostgreSQL may be a primary in a moment: it may have stopped answering during a
@@ -186,7 +184,7 @@ async fn on_standby_with_lock(cycle: &mut Cycle<'_>) -> Decision {
         return leader::enforce_primary(cycle).await;
     }
     if cycle.settings.standby_cluster.is_some() {
-        // A standby leader keeps the lock, and may follow another remote primary. (HA-134)
+        // A standby leader keeps the lock, and may follow another remote primary.
         leader::write_status(cycle).await;
         failsafe::write_map(cycle).await;
         let me = cycle.my_name().clone();
@@ -203,7 +201,7 @@ async fn on_standby_with_lock(cycle: &mut Cycle<'_>) -> Decision {
     give_up_lock(cycle, "HA-131", "released leader key voluntarily", ReleaseCause::Paused)
 }
 
-/// Shows the role of a primary without the leader lock, which an operator may have promoted. (HA-134, INV-30)
+/// Shows the role of a primary without the leader lock, which an operator may have promoted. (INV-30)
 async fn publish_as_primary(cycle: &mut Cycle<'_>) {
     if cycle.pg.role != Role::Primary {
         cycle.ports.postgres.set_role(Role::Primary);
@@ -212,7 +210,7 @@ async fn publish_as_primary(cycle: &mut Cycle<'_>) {
     leader::detect_missing_promotion_checkpoint(cycle).await;
 }
 
-/// Leaves a second primary alone while another member owns the leader lock. (HA-134)
+/// Leaves a second primary alone while another member owns the leader lock.
 async fn on_second_primary(cycle: &mut Cycle<'_>, holder: &hathi_dcs::MemberName) -> Decision {
     if is_mutated(Mutation::PauseDemotes) {
         return follower::follow(cycle, holder).await;
@@ -222,7 +220,7 @@ async fn on_second_primary(cycle: &mut Cycle<'_>, holder: &hathi_dcs::MemberName
     Decision::line(format!("no action. I am ({}), a primary without the lock", cycle.my_name()))
 }
 
-/// Checks whether this member may take the leader lock in a pause. (section 8.2; HA-083 … HA-088)
+/// Checks whether this member may take the leader lock in a pause.
 async fn check_may_lead(cycle: &mut Cycle<'_>) -> Result<(), election::RaceRefusal> {
     let ttl = cycle.settings.timing.ttl_ms();
     if cycle.loop_state.election.is_abstaining(cycle.now(), ttl) {
@@ -234,7 +232,7 @@ async fn check_may_lead(cycle: &mut Cycle<'_>) -> Result<(), election::RaceRefus
     {
         match &request.candidate {
             Some(candidate) if candidate == cycle.my_name() => {
-                return election::check_manual_race(cycle, &request).await; // HA-084, HA-075
+                return election::check_manual_race(cycle, &request).await;
             }
             Some(candidate) if cycle.pg.is_primary && cycle.view.member(candidate).is_none() => {
                 cycle.add_reason("HA-075", format!("{candidate} is not there any more"));
@@ -248,7 +246,7 @@ async fn check_may_lead(cycle: &mut Cycle<'_>) -> Result<(), election::RaceRefus
     }
     let was_leader = match &cycle.pg.server {
         ServerStatus::Primary { .. } => true,
-        // A standby leader that lost the lock in a pause takes it again. (HA-131)
+        // A standby leader that lost the lock in a pause takes it again.
         ServerStatus::Standby(_) => {
             cycle.settings.standby_cluster.is_some() && cycle.pg.role == Role::StandbyLeader
         }

@@ -31,11 +31,11 @@ pub struct Outcome {
     pub exit: Option<LoopExit>,
     /// Start of the next cycle, if `loop_wait` would start it later.
     pub again_at: Option<Millis>,
-    /// The answer for the client of a restart that has waited in vain. (HA-828)
+    /// The answer for the client of a restart that has waited in vain.
     pub restart_refusal: Option<OperatorReply>,
 }
 
-/// The observation that an action needs. (HA-325)
+/// The observation that an action needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Age {
     /// The action cannot be undone, so an old observation is repeated first.
@@ -44,13 +44,13 @@ enum Age {
     Any,
 }
 
-/// What a pause does to an action. (HA-134, INV-27)
+/// What a pause does to an action. (INV-27)
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum InPause {
     /// An operator has asked for the action, or it leaves PostgreSQL alone.
     Allowed,
     Forbidden,
-    /// It is allowed only for a server that a requested failover has stopped. (HA-040)
+    /// It is allowed only for a server that a requested failover has stopped.
     AfterFailover,
 }
 
@@ -77,7 +77,7 @@ fn demotion_rule(cause: DemotionCause) -> (Demotion, Age, InPause) {
 fn task_rule(task: &Task) -> (Age, InPause) {
     use {Age::*, InPause::*};
     match task {
-        // In a pause only a failover to this member by name leads to a promotion. (HA-061, HA-133)
+        // In a pause only a failover to this member by name leads to a promotion.
         Task::Promote
         | Task::Restart { .. }
         | Task::Reinitialize { why: ReinitReason::Asked { .. }, .. }
@@ -103,9 +103,9 @@ fn task_rule(task: &Task) -> (Age, InPause) {
 enum AfterRelease {
     /// This member takes part in the next election like any other.
     Races,
-    /// The same, and a stopped server counts as demoted: it is not started as a primary again. (PG-089)
+    /// The same, and a stopped server counts as demoted: it is not started as a primary again.
     IsDemoted,
-    /// This member stays out of elections for a ttl, because it would only win the lock back. (HA-083)
+    /// This member stays out of elections for a ttl, because it would only win the lock back.
     Abstains,
     /// Both of these.
     IsDemotedAndAbstains,
@@ -185,9 +185,9 @@ async fn release(cycle: &mut Cycle<'_>, cause: ReleaseCause, line: &mut String) 
     let (ports, after) = (cycle.ports, release_rule(cause));
     if !cycle.pg.alive && matches!(after, IsDemoted | IsDemotedAndAbstains) {
         ports.postgres.set_role(Role::Demoted);
-        ports.postgres.report_demotion(); // PG-089
+        ports.postgres.report_demotion();
     }
-    // The successors of a crashed primary are compared with the position that it published last. (HA-076)
+    // The successors of a crashed primary are compared with the position that it published last.
     let status = (cause == ReleaseCause::Crashed).then(|| cycle.view.status.clone());
     let by = cycle.begin_write();
     let released = cycle.lease.release(ports, status.as_ref(), by).await;
@@ -251,7 +251,7 @@ fn start(cycle: &mut Cycle<'_>, task: Task) -> Task {
             state.recovery.start_timeout_ms = Some(*timeout_ms);
         }
         Task::SingleUser => state.recovery.ran_single_user = true,
-        // The data belong to this cluster, even if the cluster has no identifier yet. (HA-038)
+        // The data belong to this cluster, even if the cluster has no identifier yet.
         Task::CloneWithoutLeader => state.has_joined = true,
         Task::Reinitialize { why: ReinitReason::WalIsGone, .. } => {
             state.follower.forget_missing_wal();
@@ -278,7 +278,7 @@ mod tests {
         text.split(['(', ' ']).next().unwrap_or_default().to_owned()
     }
 
-    /// Proves HA-325 and INV-27 (which demotion waits for a fresh observation, and which one a pause allows), by the page.
+    /// Says which demotion waits for a fresh observation, and which one a pause allows. (INV-27)
     #[test]
     fn the_page_shows_every_demotion() {
         use DemotionCause::*;
@@ -305,7 +305,7 @@ mod tests {
         assert_eq!(table.to_vec(), rows("Cause of a demotion", 4));
     }
 
-    /// Proves HA-083 (after which releases a member abstains), by the page.
+    /// Says after which releases a member abstains.
     #[test]
     fn the_page_shows_every_release() {
         use ReleaseCause::*;

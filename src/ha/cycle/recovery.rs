@@ -1,4 +1,4 @@
-//! Recovery: PostgreSQL is down. (section 5 of docs/spec/ha-loop.md)
+//! Recovery: PostgreSQL is down.
 
 use crate::context::Cycle;
 use crate::cycle::rewind::{is_earlier_state_of_leader, rewind_if_needed};
@@ -13,7 +13,7 @@ use hathi_model::delta_copy::PendingStep;
 use hathi_model::observation::{ControlData, ControlState};
 use hathi_model::task::{ReinitReason, Task};
 
-/// Judges a start in the first cycle after it. `None`: PostgreSQL runs, or has to be rewound first. (HA-054)
+/// Judges a start in the first cycle after it. `None`: PostgreSQL runs, or has to be rewound first.
 pub fn judge_start(cycle: &mut Cycle<'_>) -> Option<Decision> {
     if cycle.pg.alive || cycle.loop_state.rewind == RewindState::Needed {
         cycle.loop_state.recovery.is_start_pending = false;
@@ -30,17 +30,16 @@ pub fn judge_start(cycle: &mut Cycle<'_>) -> Option<Decision> {
     }
     cycle.loop_state.recovery.is_start_pending = false;
     cycle.ports.watchdog.disable();
-    cycle.ports.postgres.report_demotion(); // PG-089
+    cycle.ports.postgres.report_demotion();
     Some(Decision::line("failed to start postgres").again_at(cycle.now()))
 }
 
-/// Decides what to do while PostgreSQL does not run. (HA-041 … HA-049)
+/// Decides what to do while PostgreSQL does not run.
 pub async fn on_server_down(cycle: &mut Cycle<'_>) -> Decision {
     let decision = recover_server(cycle).await;
     let will_start = matches!(decision.action, Action::Start(Task::Follow { .. }));
     match cycle.lock {
-        // Another member leads, or may in a moment, and no start follows that would run the
-        // callbacks. (PG-089)
+        // Another member leads, or may in a moment, and no start follows that would run the callbacks.
         Lock::Free | Lock::Other { .. } | Lock::Lost { .. } if !will_start => {
             cycle.ports.postgres.report_demotion();
         }
@@ -64,7 +63,7 @@ async fn recover_server(cycle: &mut Cycle<'_>) -> Decision {
         cycle.loop_state.gate.on_server_ended();
     }
     if cycle.loop_state.recovery.must_release_lock && cycle.holds_lock() {
-        return Decision::release("stopped the crash recovery to fail over", ReleaseCause::Crashed); // HA-160
+        return Decision::release("stopped the crash recovery to fail over", ReleaseCause::Crashed);
     }
     cycle.loop_state.recovery.must_release_lock = false;
     let by = cycle.deadline(2_000);
@@ -91,7 +90,7 @@ async fn recover_server(cycle: &mut Cycle<'_>) -> Decision {
         if let Some(decision) = start_in_place(cycle, control.as_ref(), crashed, resumes).await {
             return decision;
         }
-        cycle.ports.watchdog.disable(); // HA-044: it is not a primary any more
+        cycle.ports.watchdog.disable(); // The server starts as a standby from here on.
     }
     if let Some(decision) = start_single_user_recovery(cycle, control.as_ref()).await {
         return decision;
@@ -107,12 +106,12 @@ async fn recover_server(cycle: &mut Cycle<'_>) -> Decision {
     start_as_standby(cycle).await
 }
 
-/// Releases the leader lock of a primary that is down, if the configuration prefers another member. (HA-042, HA-313)
+/// Releases the leader lock of a primary that is down, if the configuration prefers another member.
 async fn fail_over(cycle: &mut Cycle<'_>, crashed: bool) -> Option<Decision> {
     let settings = cycle.settings.clone();
     // A PostgreSQL that was stopped to demote it to a standby leader did not crash.
     let may_fail_over = crashed || settings.standby_cluster.is_none();
-    // After the crash recovery only the start is left, which is quicker than a failover. (HA-473)
+    // After the crash recovery only the start is left, which is quicker than a failover.
     let has_recovered = cycle.loop_state.recovery.ran_single_user;
     if settings.primary_start_timeout == 0
         && may_fail_over
@@ -131,7 +130,7 @@ async fn fail_over(cycle: &mut Cycle<'_>, crashed: bool) -> Option<Decision> {
     None
 }
 
-/// Restarts a crashed primary that owns the leader lock, or one that `resumes` after a restore. (HA-043, HA-720)
+/// Restarts a crashed primary that owns the leader lock, or one that `resumes` after a restore.
 async fn start_in_place(
     cycle: &mut Cycle<'_>,
     control: Option<&ControlData>,
@@ -148,7 +147,7 @@ async fn start_in_place(
             | ControlState::ShutDown
     );
     let may_restart = settings.primary_start_timeout > 0 && crashed && was_primary;
-    // In a standby cluster the server never starts as a primary. (HA-043, INV-19)
+    // In a standby cluster the server never starts as a primary. (INV-19)
     if !(may_restart || resumes)
         || settings.standby_cluster.is_some()
         || control.has_standby_signal
@@ -179,7 +178,6 @@ async fn start_in_place(
 }
 
 /// True if the primary crashed as often within `primary_start_timeout` as the operator allows.
-/// (HA-313)
 fn has_crashed_too_often(cycle: &mut Cycle<'_>) -> bool {
     let limit = cycle.settings.primary_restart_limit as usize;
     let window = u64::from(cycle.settings.primary_start_timeout) * 1000;
@@ -187,17 +185,16 @@ fn has_crashed_too_often(cycle: &mut Cycle<'_>) -> bool {
     cycle.loop_state.recovery.count_crashes(now, window) >= limit && limit > 0
 }
 
-/// Keeps PostgreSQL down after this member released the lock for another one. Crash recovery and a
-/// start write WAL, which could make this member win the election that it is meant to lose. A new
-/// leader ends the wait at once. (HA-026)
+/// Keeps PostgreSQL down after this member released the lock for another one. Crash recovery and a start write WAL,
+/// which could make this member win the election that it is meant to lose. A new leader ends the wait at once.
 fn yield_to_others(cycle: &mut Cycle<'_>) -> Option<Decision> {
     let until = cycle.loop_state.recovery.yield_until(cycle.view.is_unlocked(), cycle.now())?;
     cycle.add_reason("HA-026", "the leader lock was released for another member");
     Some(Decision::line("waiting for another member to take over").again_at(until))
 }
 
-/// Starts a crash recovery in single-user mode for a server that was not shut down cleanly, once
-/// per outage. (HA-044)
+/// Starts a crash recovery in single-user mode for a server that was not shut down cleanly, once per outage. An
+/// election needs the end of its WAL, and pg_rewind a clean shutdown. A restored backup has to recover as a standby.
 async fn start_single_user_recovery(
     cycle: &mut Cycle<'_>,
     control: Option<&ControlData>,
@@ -224,10 +221,10 @@ async fn start_single_user_recovery(
     Some(Decision::task("doing crash recovery in a single user mode", Task::SingleUser))
 }
 
-/// Starts PostgreSQL as a standby, after a rewind if its data diverged. (HA-046, HA-049)
+/// Starts PostgreSQL as a standby, after a rewind if its data diverged.
 pub async fn start_as_standby(cycle: &mut Cycle<'_>) -> Decision {
     if let Some(decision) = unfinished_rewind::repair(cycle).await {
-        return decision; // HA-350
+        return decision;
     }
     let leader = match cycle.lock.clone() {
         Lock::Other { holder } => Some(holder),
@@ -261,8 +258,8 @@ pub async fn start_as_standby(cycle: &mut Cycle<'_>) -> Decision {
             (upstream, "starting as a secondary")
         }
     };
-    // It is not yet known whether the leader has all WAL of this member. Until then PostgreSQL runs
-    // without an upstream. (PG-147)
+    // It is not yet known whether the leader has all WAL of this member. Until then PostgreSQL runs without an
+    // upstream.
     let is_checked = cycle.loop_state.rewind != RewindState::Check || sources.is_empty();
     if cycle.pg.pending_step == Some(PendingStep::CheckWal)
         && cycle.pg.tries_delta_copy
@@ -286,7 +283,7 @@ pub async fn start_as_standby(cycle: &mut Cycle<'_>) -> Decision {
 }
 
 /// Notes which member began the timeline of the stopped server. A promotion first writes the next history file. If
-/// there is none, a former primary began the timeline of its last checkpoint. (PG-147)
+/// there is none, a former primary began the timeline of its last checkpoint.
 async fn record_origin(cycle: &mut Cycle<'_>, control: &ControlData) {
     let origin = &mut cycle.loop_state.origin;
     let Some(timeline) = timeline_origin::record_origin_when_stopped(origin, &cycle.view, control)

@@ -1,4 +1,4 @@
-//! The end of a cycle: the replication slots of this server. (HA-016)
+//! The end of a cycle: the replication slots of this server.
 
 use crate::context::Cycle;
 use crate::cycle::operation;
@@ -19,9 +19,8 @@ use hathi_model::task::Task;
 const COPY_POLL_MS: u64 = 2_000;
 
 impl Cycle<'_> {
-    /// Brings the replication slots of this server up to date. Copying logical slots that a standby
-    /// lacks is a task, which is returned. `has_dcs`: the view is that of this cycle, not the last one before an
-    /// outage. (HA-016)
+    /// Brings the replication slots of this server up to date. Copying logical slots that a standby lacks is a task,
+    /// which is returned. `has_dcs`: the view is that of this cycle, not the last one before an outage.
     pub(super) async fn maintain_slots(&mut self, has_dcs: bool) -> Option<Task> {
         let announced = std::mem::take(&mut self.loop_state.slot_maintenance.announces_copy);
         // A member's slot at the position of another primary would let the consumers read what only this one has.
@@ -30,8 +29,8 @@ impl Cycle<'_> {
         }
         let postmaster_start =
             self.pg.details.as_ref().map(|details| details.postmaster_start_time.clone());
-        // Unknown slots are judged only when it is known which members need slots: with a leader,
-        // and after the first cycle. (PG-267)
+        // Unknown slots are judged only when it is known which members need slots: with a leader, and after the first
+        // cycle.
         let are_unknown_judged = postmaster_start.is_none()
             || self.loop_state.slot_maintenance.judged_postmaster == postmaster_start
             || self.view.leader.is_none()
@@ -57,12 +56,12 @@ impl Cycle<'_> {
         }
         self.reasons.append(&mut plan.remarks);
         if self.settings.pause {
-            plan.slots.unwanted.clear(); // HA-137
+            // The operator may have created them.
+            plan.slots.unwanted.clear();
         }
-        // The old view may show a loss as accepted, although the slot has been created and lost again since. (HA-735)
+        // The old view may show a loss as accepted, although the slot has been created and lost again since.
         let is_acceptance_old = !has_dcs && self.pg.is_primary;
-        // A stream from another server does not show that the leader's positions lie in this WAL. (PG-273; the simulator,
-        // seed 4267)
+        // A stream from another server does not show that the leader's positions lie in this WAL.
         let has_other_stream = self.loop_state.follower.has_other_upstream
             && matches!(&self.pg.server, ServerStatus::Standby(standby) if standby.streaming);
         if is_acceptance_old || has_other_stream {
@@ -83,8 +82,7 @@ impl Cycle<'_> {
         }
         plan.slots.copies_failover_slots = failover_slots::must_copy_now(self);
         if !slots::is_plan_done(&plan.slots, &self.pg) {
-            // A server that does not answer must not use up the time that the members' failsafe
-            // promises give. (HA-154)
+            // A server that does not answer must not use up the time that the members' failsafe promises give.
             let by = self.deadline(1_000);
             let result = self.ports.postgres.set_slots(&plan.slots, by).await;
             let reason = match (result, &plan.slots.synchronized) {
@@ -114,7 +112,7 @@ impl Cycle<'_> {
         Some(Task::CopySlots { source, names: plan.to_copy })
     }
 
-    /// Compares the consumers of the declared logical slots with the history of this server. (HA-590)
+    /// Compares the consumers of the declared logical slots with the history of this server.
     pub(super) async fn watch_consumers(&mut self) {
         let needs_history =
             self.loop_state.slot_maintenance.consumers.needs_history(&self.settings);
@@ -142,8 +140,8 @@ impl Cycle<'_> {
         }
     }
 
-    /// Writes the conditions of the declared logical slots if they have changed. The next cycle repeats a failure. It is
-    /// no part of `maintain_slots`, which also runs while the DCS does not answer. (HA-154, HA-730)
+    /// Writes the conditions of the declared logical slots if they have changed. The next cycle repeats a failure. It
+    /// is no part of `maintain_slots`, which also runs while the DCS does not answer.
     pub(super) async fn record_slot_conditions(&mut self) {
         let (settings, view, pg) = (&self.settings, &self.view, &self.pg);
         let consumers = &self.loop_state.slot_maintenance.consumers;
@@ -176,7 +174,7 @@ impl Cycle<'_> {
     }
 
     /// Sets `synchronized_standby_slots` before the promotion, because a consumer may connect before the first cycle
-    /// after it, and that cycle may find no DCS. (PG-570)
+    /// after it, and that cycle may find no DCS.
     ///
     /// # Errors
     /// The list may not be in force, so the promotion has to wait.
@@ -202,8 +200,8 @@ impl Cycle<'_> {
         self.ports.postgres.set_slots(&plan, self.deadline(1_000)).await
     }
 
-    /// True if it is this standby's turn to restart for logical slots. `announced`: the last cycle
-    /// meant to publish that it is about to. (PG-458)
+    /// True if it is this standby's turn to restart for logical slots. `announced`: the last cycle meant to publish
+    /// that it is about to.
     fn may_copy_slots(&mut self, announced: bool) -> bool {
         let published =
             self.loop_state.published_record.as_ref().is_some_and(|(data, _)| data.copies_slots);

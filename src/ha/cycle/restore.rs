@@ -1,4 +1,4 @@
-//! The part of a member in the restore of the whole cluster. (HA-395 … HA-399)
+//! The part of a member in the restore of the whole cluster.
 //!
 //! ```text
 //!  step       the member that restores                         the other members
@@ -78,14 +78,14 @@ fn part_of(
     is_old.then(|| Part::Replace(last.clone()))
 }
 
-/// Returns the part of this member in a restore. Also answers a check, cancels a task that has become useless, and notes
-/// the end of a restore.
+/// Returns the part of this member in a restore. Also answers a check, cancels a task that has become useless, and
+/// notes the end of a restore.
 pub async fn find_part(cycle: &mut Cycle<'_>) -> Option<Part> {
     let (pending, last) = (Restore::pending(&cycle.view), Restore::last(&cycle.view));
     let has_restore_task = cycle.loop_state.task.is_some_and(|task| task.kind == TaskKind::Restore);
     cycle.loop_state.restore.has_part = false;
     let has_begun = has_restore_task || cycle.pg.storage.restore.begun.is_some();
-    // An upgrade is first kept or undone. Its undo would remove the restored data. (HA-729)
+    // An upgrade is first kept or undone. Its undo would remove the restored data.
     let is_upgrading = cycle.pg.storage.begun_upgrade.is_some();
     if (is_upgrading || pending.is_none() && last.is_none()) && !has_begun {
         return None;
@@ -124,7 +124,7 @@ pub async fn find_part(cycle: &mut Cycle<'_>) -> Option<Part> {
     part
 }
 
-/// Adds the result of this member's check to a restore that waits for it. (HA-395)
+/// Adds the result of this member's check to a restore that waits for it.
 async fn answer_check(cycle: &mut Cycle<'_>, restore: &Restore) {
     let me = cycle.my_name().clone();
     if restore.step != OperationStep::Checking || restore.checks.contains_key(&me) {
@@ -173,7 +173,7 @@ pub async fn decide(cycle: &mut Cycle<'_>, part: &Part) -> Decision {
         cycle.ports.postgres.set_state(State::Stopped);
         cycle.pg.state = State::Stopped;
     }
-    cycle.ports.postgres.report_demotion(); // PG-089
+    cycle.ports.postgres.report_demotion();
     if cycle.holds_lock() {
         return Decision::release("released leader key for the restore", ReleaseCause::Restore);
     }
@@ -213,7 +213,6 @@ pub async fn decide(cycle: &mut Cycle<'_>, part: &Part) -> Decision {
 }
 
 /// Stops PostgreSQL. A standby first receives all WAL of the leader, so that a restore that is undone loses no commit.
-/// (HA-396)
 fn stop_server(cycle: &mut Cycle<'_>, part: &Part) -> Decision {
     cycle.add_reason("HA-396", "PostgreSQL must not run here during the restore");
     let line = "stopping PostgreSQL for the restore";
@@ -229,7 +228,7 @@ fn stop_server(cycle: &mut Cycle<'_>, part: &Part) -> Decision {
     Decision::task(line, Task::StopForRestore)
 }
 
-/// Recovers the backup once every server is down, and writes the result to the record. (HA-396 … HA-398)
+/// Recovers the backup once every server is down, and writes the result to the record.
 async fn recover(cycle: &mut Cycle<'_>, restore: &Restore) -> Decision {
     if let Some(why) = cycle.loop_state.restore.failure.clone() {
         let fail =
@@ -237,7 +236,7 @@ async fn recover(cycle: &mut Cycle<'_>, restore: &Restore) -> Decision {
         write(cycle, restore, fail).await;
         return Decision::line(format!("the restore failed: {why}"));
     }
-    // The view also has a primary that goes on in failsafe mode, without a lock or a record. (HA-103)
+    // The view also has a primary that goes on in failsafe mode, without a lock or a record.
     let others = cycle.view.members.iter().filter(|member| member.name != *cycle.my_name());
     let mut awake =
         others.filter(|it| OperationKind::awaited_by(&it.data) != Some(OperationKind::Restore));
@@ -271,7 +270,7 @@ async fn recover(cycle: &mut Cycle<'_>, restore: &Restore) -> Decision {
     let end = end_of_recovery(cycle).await;
     let (until, last_commit) = (cycle.ports.clock.wall(), cycle.pg.storage.restore.last_commit);
     let ended = |timeline, system_id| AbandonedTimeline { timeline, until, system_id };
-    // Data from the other side of a major upgrade also end a timeline of their own. (CTL-583)
+    // Data from the other side of a major upgrade also end a timeline of their own.
     let other_id = restored_id.clone().filter(|id| *id != history.system_id);
     let own = end.as_ref().zip(other_id).map(|(end, id)| ended(end.timeline, Some(id)));
     let mut abandoned = vec![ended(history.present.timeline, Some(history.system_id.clone()))];
@@ -287,7 +286,7 @@ async fn recover(cycle: &mut Cycle<'_>, restore: &Restore) -> Decision {
     Decision::line("the backup is recovered")
 }
 
-/// True if no other group of Citus keeps this one from deciding. Ends the restore if it has ended in another group. (HA-997)
+/// True if no other group of Citus keeps this one from deciding. Ends the restore if it has ended in another group.
 async fn follow_formation(cycle: &mut Cycle<'_>, restore: &Restore) -> bool {
     let Some(part) = &restore.formation else { return true };
     cycle.wake_at(cycle.now().plus(FORMATION_POLL_MS));

@@ -1,11 +1,11 @@
-//! The return of the former leader after a restore that has failed or was cancelled. (HA-720 … HA-722)
+//! The return of the former leader after a restore that has failed or was cancelled.
 //!
 //! ```text
 //!  the former leader   puts its data back ──► acquires the lock ──► the gate ──► starts in place
 //!  the standbys        start, and hold no election while its record says that it comes back
 //! ```
-//! A promotion would empty the unlogged tables and begin a timeline. Nothing here is needed for safety: a member that has
-//! forgotten the restore holds an ordinary election, and the lock and the gate decide between the two ways.
+//! A promotion would empty the unlogged tables and begin a timeline. Nothing here is needed for safety: a member that
+//! has forgotten the restore holds an ordinary election, and the lock and the gate decide between the two ways.
 
 use crate::context::Cycle;
 use crate::cycle::gate;
@@ -48,8 +48,8 @@ pub fn observe(cycle: &mut Cycle<'_>, part: Option<&Part>) {
     }
 }
 
-/// True if the stopped data here are those of the leader that the restore has stopped, and no member has led since, as far
-/// as the DCS shows. The gate asks the members. (HA-720)
+/// True if the stopped data here are those of the leader that the restore has stopped, and no member has led since, as
+/// far as the DCS shows. The gate asks the members.
 pub fn may_resume(cycle: &Cycle<'_>, control: Option<&ControlData>) -> bool {
     let (Some(undo), Some(control)) = (&cycle.loop_state.restore.undo, control) else {
         return false;
@@ -79,19 +79,19 @@ pub async fn take_lock(cycle: &mut Cycle<'_>) -> Option<Decision> {
         return Some(decision);
     }
     let mut again_at = cycle.now().plus(POLL_MS);
-    // HA-103
+    // A failsafe promise binds here as in an election.
     if cycle.ports.promises.suspend_promises(cycle.now()) {
         let by = cycle.begin_write();
         if cycle.lease.acquire(cycle.ports, by).await.is_ok() {
             again_at = cycle.now();
         }
-        // Without a lease the outcome counts as unknown, and the next cycle asks. (DCS-025)
+        // Without a lease the outcome counts as unknown, and the next cycle asks.
         cycle.lock = cycle.confirmed_lock();
     }
     Some(Decision::line("taking the leader lock back after the restore").again_at(again_at))
 }
 
-/// Postpones the election while the former leader may come back. (HA-721)
+/// Postpones the election while the former leader may come back.
 pub async fn postpone_election(cycle: &mut Cycle<'_>) -> Option<Decision> {
     if cycle.pg.is_primary || gate::is_overruled(cycle) {
         return None;

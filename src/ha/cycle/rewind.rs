@@ -1,8 +1,7 @@
-//! Rewind: checks whether the data here can follow the leader, and decides what to do if they diverged. (HA-047,
-//! PG-144 … PG-161)
+//! Rewind: checks whether the data here can follow the leader, and decides what to do if they diverged.
 //!
 //! A standby logs in to the next leader as soon as that member has the lock. It streams only after the promotion,
-//! because only the history of a primary shows whether it may. (HA-880)
+//! because only the history of a primary shows whether it may.
 
 use crate::context::{Cycle, OBSERVATION_LIMIT_MS};
 use crate::cycle::follower;
@@ -19,9 +18,9 @@ use hathi_model::task::{ReinitReason, Task};
 use hathi_model::testing::mutation::{Mutation, is_mutated};
 use hathi_model::upstream::{LocalEnd, SourceHistory, TimelineEnd, Upstream};
 
-/// Asks the first source whether this member can follow it, and returns what to do if it cannot.
-/// The sources are the leader, or in a standby cluster the remote primary and, while that is away,
-/// the standby leader. `None`: this member can follow, or no source can tell yet. (HA-047)
+/// Asks the first source whether this member can follow it, and returns what to do if it cannot. The sources are the
+/// leader, or in a standby cluster the remote primary and, while that is away, the standby leader. `None`: this member
+/// can follow, or no source can tell yet.
 pub async fn rewind_if_needed(
     cycle: &mut Cycle<'_>,
     sources: &[Upstream],
@@ -33,9 +32,10 @@ pub async fn rewind_if_needed(
     let source = sources.first()?.clone();
     let is_backing_off = cycle.now() < cycle.loop_state.rewind_attempts.rounds.next_allowed_at(0);
     if cycle.loop_state.rewind == RewindState::Failed && !is_backing_off {
-        cycle.loop_state.rewind = RewindState::Check; // HA-386
+        // The failure may have passed, so another round follows after a pause.
+        cycle.loop_state.rewind = RewindState::Check;
     }
-    // A server that is down starts meanwhile, and the leader of a standby cluster is not promoted. (HA-880)
+    // A server that is down starts meanwhile, and the leader of a standby cluster is not promoted.
     let awaits_promotion = running && cycle.settings.standby_cluster.is_none();
     if cycle.loop_state.rewind == RewindState::Check
         && !check_divergence(cycle, &source, awaits_promotion).await
@@ -65,7 +65,7 @@ pub async fn rewind_if_needed(
     if cycle.pg.can_rewind {
         let primary_history =
             fetch_source_history(cycle, &source, false).await.filter(|it| !it.in_recovery);
-        // No server is stopped, and no attempt is used up, for a rewind that cannot begin. (HA-375)
+        // No server is stopped, and no attempt is used up, for a rewind that cannot begin.
         if let Some(why) = primary_history.as_ref().and_then(|it| it.rewind_login_error.as_ref()) {
             let name = &source.name;
             cycle.add_failure(
@@ -77,7 +77,7 @@ pub async fn rewind_if_needed(
         }
         let checkpointing = match &primary_history {
             None => true,
-            // A remote primary has no member record; its control file shows whether the checkpoint is done. (PG-154)
+            // A remote primary has no member record; its control file shows whether the checkpoint is done.
             Some(history) if source.remote => {
                 history.checkpoint_timeline.is_some_and(|timeline| timeline < history.timeline)
             }
@@ -100,7 +100,7 @@ pub async fn rewind_if_needed(
         let task = Task::Rewind { source, stop_first: running, delta_copy };
         return Some(Decision::task(format!("running pg_rewind from {name}"), task));
     }
-    // A new copy from another site is the operator's decision. (HA-047, PG-161)
+    // A new copy from another site is the operator's decision.
     if cycle.settings.standby_cluster.is_none()
         && cycle.settings.remove_data_directory_on_diverged_timelines
     {
@@ -123,7 +123,7 @@ fn preservation_reason(cycle: &Cycle<'_>) -> Option<String> {
 }
 
 /// Leaves data alone that may be the only copy of confirmed commits, whatever the configuration allows. A stream would
-/// overwrite their WAL. (HA-382)
+/// overwrite their WAL.
 async fn preserve_data(cycle: &mut Cycle<'_>, why: String, running: bool) -> Decision {
     cycle.add_reason("HA-382", why);
     // The next leader may have that WAL.
@@ -140,16 +140,15 @@ async fn preserve_data(cycle: &mut Cycle<'_>, why: String, running: bool) -> Dec
     Decision::line(line)
 }
 
-/// Copies again if a delta copy is ahead of the leader that followed its source. It has no WAL for pg_rewind. (PG-641)
+/// Copies again if a delta copy is ahead of the leader that followed its source. It has no WAL for pg_rewind.
 fn replace_unused_copy(cycle: &mut Cycle<'_>, source: Upstream) -> Decision {
     cycle.add_reason("PG-641", "the delta copy is of a leader whose last WAL is lost");
     let task = Task::Reinitialize { follow: source.clone(), source, why: ReinitReason::Diverged };
     Decision::task("reinitializing due to diverged timelines", task)
 }
 
-/// Prevents streaming between two timelines that only share their number: it would mix two
-/// histories without an error. A stream that runs already is ended. (PG-147; the simulator, seeds
-/// 4556, 7544)
+/// Prevents streaming between two timelines that only share their number: it would mix two histories without an error.
+/// A stream that runs already is ended.
 async fn on_other_history(cycle: &mut Cycle<'_>, source: Upstream, running: bool) -> Decision {
     cycle.add_reason(
         "PG-147",
@@ -158,9 +157,8 @@ async fn on_other_history(cycle: &mut Cycle<'_>, source: Upstream, running: bool
     // It may be possible to follow another leader.
     cycle.loop_state.rewind = RewindState::Check;
     if source.remote || !cycle.settings.remove_data_directory_on_diverged_timelines {
-        // No other step answers a request while the leader's PostgreSQL is down. An unanswered
-        // request would be carried out much later, when no operator expects it any more. (INV-24;
-        // the simulator, seed 1819)
+        // No other step answers a request while the leader's PostgreSQL is down. An unanswered request would be carried
+        // out much later, when no operator expects it any more. (INV-24)
         if !running
             && cycle.holds_lock()
             && let Some(decision) = on_leader::handle_request(cycle).await
@@ -185,9 +183,8 @@ async fn on_other_history(cycle: &mut Cycle<'_>, source: Upstream, running: bool
     Decision::task("reinitializing due to diverged timelines", task)
 }
 
-/// Releases the leader lock of a standby cluster if another member can lead. This member cannot
-/// follow the remote primary, and must not be copied again without an operator's decision. (PG-147;
-/// the simulator, seed 9856)
+/// Releases the leader lock of a standby cluster if another member can lead. This member cannot follow the remote
+/// primary, and must not be copied again without an operator's decision.
 async fn hand_over_lock(cycle: &mut Cycle<'_>) -> Option<Decision> {
     // The lock is handed over only once: if all members have this WAL, it would circulate indefinitely.
     let may_hand_over = cycle.holds_lock() && !cycle.loop_state.leader.has_handed_over_lock;
@@ -202,7 +199,7 @@ async fn hand_over_lock(cycle: &mut Cycle<'_>) -> Option<Decision> {
 fn on_rewind_failed(cycle: &mut Cycle<'_>, source: Upstream) -> Option<Decision> {
     let remove = cycle.settings.remove_data_directory_on_rewind_failure
         || cycle.settings.remove_data_directory_on_diverged_timelines;
-    // The first round may have met a failure of some seconds. (HA-386)
+    // The first round may have met a failure of some seconds.
     if !remove || cycle.loop_state.rewind_attempts.rounds.attempts() < 2 {
         return None;
     }
@@ -217,8 +214,8 @@ fn on_rewind_failed(cycle: &mut Cycle<'_>, source: Upstream) -> Option<Decision>
     Some(Decision::task("reinitializing after a failed pg_rewind", task))
 }
 
-/// Compares the local data directory with the history of one source, and notes the result in the
-/// loop state. False: this source cannot tell, another one may. (PG-144 … PG-151)
+/// Compares the local data directory with the history of one source, and notes the result in the loop state. False:
+/// this source cannot tell, another one may.
 async fn check_divergence(
     cycle: &mut Cycle<'_>,
     source: &Upstream,
@@ -235,21 +232,21 @@ async fn check_divergence(
     if history.rewind_login_error.is_some() && is_mutated(Mutation::FollowingNeedsRewindLogin) {
         return false;
     }
-    // In a standby cluster every source may be in recovery, also the server behind the remote
-    // primary's address. Such a source can confirm that this member can follow it. Only a primary
-    // can tell that it cannot. (PG-145)
+    // In a standby cluster every source may be in recovery, also the server behind the remote primary's address. Such a
+    // source can confirm that this member can follow it. Only a primary can tell that it cannot.
     let standby_cluster = cycle.settings.standby_cluster.is_some();
     if history.in_recovery && !standby_cluster {
         cycle.add_reason("PG-145", format!("{} is still in recovery", source.name));
         return false;
     }
-    // The replay may have passed the switch of the timelines during the wait. (HA-880)
+    // The replay may have passed the switch of the timelines during the wait.
     if awaits_promotion && local.timeline < history.timeline && !is_replay_at_rest(&cycle.pg.server)
     {
         let later = cycle.ports.postgres.local_end(cycle.deadline(3_000)).await;
         local = later.filter(|later| later.timeline == local.timeline).unwrap_or(local);
     }
-    // The control file is behind the WAL. That of rewound data names a position that the source may not have flushed yet.
+    // The control file is behind the WAL. That of rewound data names a position that the source may not have flushed
+    // yet.
     let on_one_timeline = |end: &WalEnd| [local.timeline, end.timeline] == [history.timeline; 2];
     match cycle.pg.wal_end().filter(|end| !standby_cluster && on_one_timeline(end)) {
         Some(end) => local.lsn = local.lsn.max(end.lsn),
@@ -305,7 +302,7 @@ async fn check_divergence(
 }
 
 /// True if the source has removed WAL that this member has not received. A copy may follow from that, so an unknown
-/// position counts as false, and the next check asks again. (HA-316)
+/// position counts as false, and the next check asks again.
 async fn is_wal_gone(cycle: &Cycle<'_>, local: &LocalEnd, history: &SourceHistory) -> bool {
     let Some(oldest) = history.oldest.filter(|oldest| local.lsn < *oldest) else { return false };
     // A standby that lags in its replay has the WAL that it received.
@@ -328,9 +325,9 @@ fn is_replay_at_rest(server: &ServerStatus) -> bool {
     matches!(server, ServerStatus::Standby(it) if !it.streaming && !it.from_archive && it.replayed >= Some(it.lsn()))
 }
 
-/// Notes what the comparison with the leader means for the data here: they may follow it, or may have to be kept. `local`: their
-/// end and their history. False: `/history` does not show yet whether the leader's timeline is the cluster's. (HA-382, HA-455,
-/// HA-512, HA-513)
+/// Notes what the comparison with the leader means for the data here: they may follow it, or may have to be kept.
+/// `local`: their end and their history. False: `/history` does not show yet whether the leader's timeline is the
+/// cluster's.
 fn judge_leader(
     cycle: &mut Cycle<'_>,
     divergence: Divergence,
@@ -376,8 +373,8 @@ fn judge_leader(
     true
 }
 
-/// True if a source with the number of this server's timeline has the same history, too. False also if it does not answer.
-/// (PG-147)
+/// True if a source with the number of this server's timeline has the same history, too. False also if it does not
+/// answer.
 pub async fn shares_timeline(cycle: &mut Cycle<'_>, source: &Upstream) -> bool {
     if cycle.pg.wal_end().is_some_and(|end| end.timeline.0 == 1) {
         return true;
@@ -420,7 +417,7 @@ fn has_other_switch_points(
 }
 
 /// True if this stopped primary has lost WAL, and the leader has all that is left. It then recovers as a standby, and
-/// streams the rest. `None`: the leader cannot tell yet. (HA-373)
+/// streams the rest. `None`: the leader cannot tell yet.
 pub async fn is_earlier_state_of_leader(cycle: &mut Cycle<'_>) -> Option<bool> {
     let lost = cycle.loop_state.gate.lost_wal.as_ref().map(|loss| loss.end);
     let leader = cycle.view.leader_name().filter(|leader| *leader != cycle.my_name());
@@ -451,7 +448,7 @@ async fn fetch_source_history(
     let (ports, now) = (cycle.ports, cycle.now());
     let by = Deadline(now.plus(3_000));
     let answer = if awaits_promotion {
-        // The first commit there waits for a standby, and the DCS would tell of the promotion much later. (HA-880)
+        // The first commit there waits for a standby, and the DCS would tell of the promotion much later.
         let wait_ms = PROMOTION_WAIT_MS.min(freshness::max_age_ms(cycle.settings.timing));
         ports.postgres.history_after_promotion(source, Deadline(now.plus(wait_ms)), by).await
     } else {
@@ -466,7 +463,7 @@ async fn fetch_source_history(
     }
 }
 
-/// True if the timeline that this server received from one primary was also begun by another. (PG-147)
+/// True if the timeline that this server received from one primary was also begun by another.
 fn has_two_origins(
     cycle: &mut Cycle<'_>,
     local: &LocalEnd,

@@ -1,4 +1,4 @@
-//! The situation of a member: the one place that orders what a cycle deals with. (section 2 of docs/spec/ha-loop.md)
+//! The situation of a member: the one place that orders what a cycle deals with.
 //!
 //! The first situation that applies decides the cycle. Some of them can also pass the cycle on, because they have put
 //! right what they found, or have asked and found nothing to do. Then the next one that applies decides.
@@ -9,43 +9,43 @@ use hathi_model::decision::Lock;
 /// The situations, from the most urgent one to the ordinary ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Situation {
-    /// Another agent has this member's name, or may have it. (HA-441 … HA-443)
+    /// Another agent has this member's name, or may have it.
     NameTaken,
-    /// The DCS looked outdated, and a second read showed something else. (HA-451)
+    /// The DCS looked outdated, and a second read showed something else.
     ViewChanged,
-    /// The DCS is older than the members, or empty. May pass on. (HA-452, HA-453)
+    /// The DCS is older than the members, or empty. May pass on.
     OutdatedDcs,
-    /// The operator controls PostgreSQL. Passes on, and the later situations then do what remains of them. (HA-130)
+    /// The operator controls PostgreSQL. Passes on, and the later situations then do what remains of them.
     Paused,
-    /// The pause has just ended, so all earlier conclusions are checked again. Passes on. (HA-005)
+    /// The pause has just ended, so all earlier conclusions are checked again. Passes on.
     PauseEnded,
-    /// A task runs: it goes on, or is cancelled because the lock was lost. (HA-009)
+    /// A task runs: it goes on, or is cancelled because the lock was lost.
     TaskRuns,
-    /// The DCS does not answer, or did not confirm the lock. (HA-150 … HA-153)
+    /// The DCS does not answer, or did not confirm the lock.
     DcsOutage,
-    /// This member has a part in a restore or in a major upgrade. (HA-396, PG-830)
+    /// This member has a part in a restore or in a major upgrade.
     Operation,
-    /// The DCS lacks records, and the owner of the lock writes them again. Passes on. (HA-007, HA-008)
+    /// The DCS lacks records, and the owner of the lock writes them again. Passes on.
     MissingRecords,
-    /// pg_rewind began to write, and did not finish. (HA-350)
+    /// pg_rewind began to write, and did not finish.
     UnfinishedRewind,
-    /// PostgreSQL does not accept connections yet. Passes on for a standby that is stuck. (HA-010)
+    /// PostgreSQL does not accept connections yet. Passes on for a standby that is stuck.
     Starting,
-    /// A start has ended, and was not judged yet. Passes on if it has succeeded. (HA-012)
+    /// A start has ended, and was not judged yet. Passes on if it has succeeded.
     StartEnded,
-    /// The data directory is empty, or cannot be read. (HA-013)
+    /// The data directory is empty, or cannot be read.
     NoData,
-    /// The system identifier is not known to be the cluster's. Passes on if the cluster has none yet. (HA-014)
+    /// The system identifier is not known to be the cluster's. Passes on if the cluster has none yet.
     ForeignData,
-    /// PostgreSQL does not run. (HA-015)
+    /// PostgreSQL does not run.
     Down,
-    /// PostgreSQL runs, and this member owns the leader lock. (HA-062)
+    /// PostgreSQL runs, and this member owns the leader lock.
     Leader,
-    /// PostgreSQL runs, and no member owns the lock. (HA-080)
+    /// PostgreSQL runs, and no member owns the lock.
     Election,
-    /// PostgreSQL runs, and the DCS says that the lock is not this member's any more. (HA-063)
+    /// PostgreSQL runs, and the DCS says that the lock is not this member's any more.
     LockLost,
-    /// PostgreSQL runs, and another member owns the lock. (HA-065)
+    /// PostgreSQL runs, and another member owns the lock.
     Follower,
 }
 
@@ -137,7 +137,6 @@ mod tests {
         std::iter::successors(Some(situation(facts, None)), next).collect()
     }
 
-    /// Proves HA-005, HA-009, HA-012 … HA-015 and HA-396 (which step of a cycle goes first).
     #[test]
     fn the_first_situation_that_applies_decides() {
         type Change = fn(&mut Facts);

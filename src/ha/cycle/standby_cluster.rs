@@ -1,5 +1,5 @@
-//! Standby cluster: its leader streams from the remote primary and is never promoted, and the other
-//! members cascade behind it. (section 15 of docs/spec/ha-loop.md)
+//! Standby cluster: its leader streams from the remote primary and is never promoted, and the other members cascade
+//! behind it.
 
 use crate::context::Cycle;
 use crate::cycle::follower;
@@ -12,7 +12,7 @@ use hathi_model::decision::Lock;
 use hathi_model::observation::ServerStatus;
 use hathi_model::upstream::{FollowChange, Upstream};
 
-/// Notes whether PostgreSQL may still stream from the remote primary. (HA-113)
+/// Notes whether PostgreSQL may still stream from the remote primary.
 pub fn update(cycle: &mut Cycle<'_>) {
     let has_primary =
         cycle.view.leader_member().is_some_and(|leader| leader.data.role == Some(Role::Primary));
@@ -20,8 +20,8 @@ pub fn update(cycle: &mut Cycle<'_>) {
     *may_follow = cycle.settings.standby_cluster.is_some() || *may_follow && !has_primary;
 }
 
-/// Arms the fence again before a promotion or the start of a primary. The lease of a standby leader
-/// had nothing to fence. False: the leader lock could not be confirmed. (HA-113)
+/// Arms the fence again before a promotion or the start of a primary. The lease of a standby leader had nothing to
+/// fence. False: the leader lock could not be confirmed.
 pub async fn rearm_fence(cycle: &mut Cycle<'_>) -> bool {
     if !std::mem::take(&mut cycle.loop_state.leader.is_standby_leader) {
         return true;
@@ -35,7 +35,6 @@ pub async fn rearm_fence(cycle: &mut Cycle<'_>) -> bool {
 }
 
 /// Runs the steps of the standby leader: follows the remote primary, whatever PostgreSQL is now.
-/// (HA-110, HA-116)
 pub async fn run_standby_leader(cycle: &mut Cycle<'_>) -> Decision {
     let me = cycle.my_name().clone();
     match &cycle.pg.server {
@@ -71,12 +70,11 @@ pub async fn run_standby_leader(cycle: &mut Cycle<'_>) -> Decision {
 /// Removes what `/history` and `/sync` still hold from the cluster's time as a primary cluster. It
 /// does so only while this member streams, and so is on the remote primary's timeline.
 ///
-/// The rows of `/history` describe timelines that have been rewound away. They would exclude every
-/// member from leading after the next promotion, because its timeline would be behind them.
-/// (HA-117)
+/// The rows of `/history` describe timelines that have been rewound away. They would exclude every member from leading
+/// after the next promotion, because its timeline would be behind them.
 ///
-/// The commits confirmed under `/sync` have been handed over or rewound away. It would restrict
-/// which members the next promotion may choose. (HA-110; the simulator, seeds 4725, 9233)
+/// The commits confirmed under `/sync` have been handed over or rewound away. It would restrict which members the next
+/// promotion may choose.
 async fn clear_primary_records(cycle: &mut Cycle<'_>) {
     let ServerStatus::Standby(standby) = &cycle.pg.server else { return };
     let timeline = standby.timeline;
@@ -109,7 +107,7 @@ async fn clear_primary_records(cycle: &mut Cycle<'_>) {
     let name = &cycle.settings.me;
     let source = HistorySource { name, timeline, ends: &local, cause: None, is_trusted: false };
     let mut new = timeline_history::merge(&cycle.view.history, source, max);
-    // No member began a timeline of the remote primary. A name would look like a second origin. (The simulator, seed 1900)
+    // No member began a timeline of the remote primary. A name would look like a second origin.
     let rows = std::sync::Arc::make_mut(&mut new.entries).iter_mut();
     for row in rows.filter(|row| !cycle.view.history.entries.contains(row)) {
         row.new_leader = None;
@@ -130,7 +128,6 @@ async fn is_streaming_from_remote(cycle: &mut Cycle<'_>) -> bool {
 }
 
 /// Follows the remote primary while this cluster has no leader and this member may not become it.
-/// (HA-111)
 pub async fn follow_without_leader(cycle: &mut Cycle<'_>) -> Decision {
     let me = cycle.my_name().clone();
     let line = format!("no action. I am ({me}), and following the remote member without a leader");
@@ -152,10 +149,9 @@ fn remote_follow_plan(cycle: &Cycle<'_>, role: Role, line: String) -> FollowPlan
     }
 }
 
-/// The servers that can tell whether this member's WAL is part of the leader's history, and to
-/// which it can be rewound: the leader, or the remote primary. While the remote primary is away, a
-/// member behind a standby leader asks the standby leader. Its answer is enough to follow it, never
-/// to rewind to it. (HA-047, PG-145)
+/// The servers that can tell whether this member's WAL is part of the leader's history, and to which it can be rewound:
+/// the leader, or the remote primary. While the remote primary is away, a member behind a standby leader asks the
+/// standby leader. Its answer is enough to follow it, never to rewind to it.
 pub fn rewind_sources(cycle: &Cycle<'_>, leader: Option<&MemberName>) -> Vec<Upstream> {
     let member =
         leader.filter(|name| *name != cycle.my_name()).and_then(|name| cycle.upstream(name));
@@ -163,8 +159,8 @@ pub fn rewind_sources(cycle: &Cycle<'_>, leader: Option<&MemberName>) -> Vec<Ups
     remote.into_iter().chain(member).collect()
 }
 
-/// Requests a divergence check if there is a history file of the next timeline. The remote cluster
-/// was promoted without this member, perhaps from a position before this member's. (HA-114)
+/// Requests a divergence check if there is a history file of the next timeline. The remote cluster was promoted without
+/// this member, perhaps from a position before this member's.
 pub async fn request_rewind_after_remote_promotion(cycle: &mut Cycle<'_>) {
     if cycle.settings.standby_cluster.is_none() {
         return;
@@ -181,8 +177,8 @@ pub async fn request_rewind_after_remote_promotion(cycle: &mut Cycle<'_>) {
     }
 }
 
-/// The upstream of a server that is to be started, and the status line. `None`: this is no standby
-/// cluster, or another member leads it. (HA-046)
+/// The upstream of a server that is to be started, and the status line. `None`: this is no standby cluster, or another
+/// member leads it.
 pub fn start_upstream(cycle: &Cycle<'_>) -> Option<(Option<Upstream>, &'static str)> {
     let remote = remote_primary(cycle)?;
     let remote = (!cycle.settings.nostream).then_some(remote);

@@ -1,5 +1,4 @@
-//! Startup: a server that starts, an empty data directory, and the check that the data belongs to
-//! this cluster. (sections 4 and 6 of docs/spec/ha-loop.md)
+//! Startup: a server that starts, an empty data directory, and the check that the data belongs to this cluster.
 
 use crate::context::Cycle;
 use crate::cycle::{creation, hang};
@@ -21,8 +20,7 @@ const START_POLL_MS: u64 = 500;
 /// Time until a member that may not create a cluster looks for the permit again.
 const PERMIT_POLL_MS: u64 = 1_000;
 
-/// Decides while the server does not accept connections yet. `None`: the cycle goes on as if it
-/// ran. (section 6)
+/// Decides while the server does not accept connections yet. `None`: the cycle goes on as if it ran.
 pub async fn on_server_starting(cycle: &mut Cycle<'_>) -> Option<Decision> {
     // No event reports that a server accepts connections, so it is observed again soon.
     let again = cycle.now().plus(START_POLL_MS);
@@ -41,16 +39,16 @@ pub async fn on_server_starting(cycle: &mut Cycle<'_>) -> Option<Decision> {
             let line = "demoting self because leader lock was lost while starting";
             return Some(Decision::demote(line, DemotionCause::NoLock));
         }
-        // Crash recovery and replay would show progress. This server waits for WAL that its
-        // upstream does not have: the steps of a running standby find out what to do. (HA-351)
+        // Crash recovery and replay would show progress. This server waits for WAL that its upstream does not have: the
+        // steps of a running standby find out what to do.
         Lock::Other { .. } if is_stuck => return None,
-        // A starting standby takes part in no election, and follows no leader yet. (HA-060)
+        // A starting standby takes part in no election, and follows no leader yet.
         Lock::Free | Lock::Other { .. } | Lock::Unseen { .. } | Lock::Lost { .. } => {
             return Some(Decision::line("starting as a secondary in progress"));
         }
     }
-    // A server that was found running keeps the state `starting` until its first answer, which overload may delay. The rule
-    // for a hung server decides about it. (HA-473)
+    // A server that was found running keeps the state `starting` until its first answer, which overload may delay. The
+    // rule for a hung server decides about it.
     if matches!(cycle.pg.server, ServerStatus::Unresponsive(_))
         && !cycle.loop_state.recovery.is_start_pending
     {
@@ -66,7 +64,7 @@ pub async fn on_server_starting(cycle: &mut Cycle<'_>) -> Option<Decision> {
     let waited_ms = cycle.now().since(cycle.pg.state_since);
     if waited_ms < timeout_ms {
         if let Some(decision) = on_leader::handle_request(cycle).await {
-            return Some(decision); // HA-059
+            return Some(decision);
         }
         let remaining_seconds = (timeout_ms - waited_ms).div_ceil(1000);
         let line =
@@ -90,8 +88,8 @@ pub async fn on_server_starting(cycle: &mut Cycle<'_>) -> Option<Decision> {
     Some(Decision::line("still starting up; no other member can take over"))
 }
 
-/// Releases the leader lock if the data directory is empty or unreadable, and fills an empty one. A
-/// server that still runs is stopped before that. `None`: there is a data directory. (HA-013, HA-030)
+/// Releases the leader lock if the data directory is empty or unreadable, and fills an empty one. A server that still
+/// runs is stopped before that. `None`: there is a data directory.
 pub async fn on_empty_data_dir(cycle: &mut Cycle<'_>) -> Option<Decision> {
     let inaccessible = match &cycle.pg.data_dir {
         DataDirContent::Present => return None,
@@ -101,13 +99,13 @@ pub async fn on_empty_data_dir(cycle: &mut Cycle<'_>) -> Option<Decision> {
     if cycle.pg.alive {
         return Some(stop_without_data(cycle));
     }
-    cycle.ports.watchdog.disable(); // HA-013
+    cycle.ports.watchdog.disable();
     if cycle.pg.role != Role::Uninitialized {
         cycle.ports.postgres.set_role(Role::Uninitialized);
     }
     if cycle.holds_lock() {
         cycle.add_reason("HA-013", "I hold the lock and have no data directory");
-        cycle.ports.postgres.report_demotion(); // PG-089
+        cycle.ports.postgres.report_demotion();
         let line = "released leader key voluntarily as data dir empty or missing";
         return Some(Decision::release(line, ReleaseCause::NoData));
     }
@@ -117,8 +115,8 @@ pub async fn on_empty_data_dir(cycle: &mut Cycle<'_>) -> Option<Decision> {
     Some(bootstrap(cycle).await)
 }
 
-/// Stops a server whose data directory is gone or cannot be read. Clients can still write to the files
-/// that it has open, so the leader lock is released after that. (HA-013, INV-23, PG-354)
+/// Stops a server whose data directory is gone or cannot be read. Clients can still write to the files that it has
+/// open, so the leader lock is released after that. (INV-23)
 fn stop_without_data(cycle: &mut Cycle<'_>) -> Decision {
     cycle.add_reason("HA-013", "PostgreSQL runs, and its data directory is gone or unreadable");
     let cause = DemotionCause::NoData { holds_lock: cycle.holds_lock() };
@@ -173,7 +171,7 @@ async fn bootstrap(cycle: &mut Cycle<'_>) -> Decision {
                 "HA-030",
                 "this member creates the cluster: it has acquired the initialize key",
             );
-            // The version of `initialize` shows later whether this member still owns the key. (HA-308)
+            // The version of `initialize` shows later whether this member still owns the key.
             if !cycle.reload_view().await || !cycle.view.is_bootstrapping() {
                 return Decision::line("acquired the initialize key, and cannot read it");
             }
@@ -191,9 +189,9 @@ async fn bootstrap(cycle: &mut Cycle<'_>) -> Decision {
     }
 }
 
-/// Restores the data directory from a backup while there is no leader and this member does not
-/// create the cluster. The server starts as a standby, and an election decides whether it may lead.
-/// `None`: no replica method without a leader is configured. (HA-030, PG-122)
+/// Restores the data directory from a backup while there is no leader and this member does not create the cluster. The
+/// server starts as a standby, and an election decides whether it may lead. `None`: no replica method without a leader
+/// is configured.
 fn copy_without_leader(cycle: &mut Cycle<'_>) -> Option<Decision> {
     if !cycle.settings.copies_without_leader {
         return None;
@@ -215,8 +213,8 @@ enum AbandonedBootstrap {
     Since(Version),
 }
 
-/// Finds out whether `initialize` is abandoned: for a ttl and two cycles no member was seen that
-/// has data or could be creating the cluster. (HA-308)
+/// Finds out whether `initialize` is abandoned: for a ttl and two cycles no member was seen that has data or could be
+/// creating the cluster.
 fn detect_abandoned_bootstrap(cycle: &mut Cycle<'_>) -> AbandonedBootstrap {
     let Some(version) = cycle.view.initialize_version else { return AbandonedBootstrap::No };
     let me = cycle.my_name().clone();
@@ -272,11 +270,11 @@ fn wait_for_bootstrap(cycle: &Cycle<'_>) -> Decision {
     Decision::line(format!("waiting for {what}leader to bootstrap"))
 }
 
-/// The status line of HA-035. It does not advise a new copy, because the data may be sound.
+/// The status line for an unreadable system identifier. It does not advise a new copy, because the data may be sound.
 pub(super) const UNREADABLE_SYSTEM_ID: &str = "system ID is invalid or cannot be read: check global/pg_control with \
     pg_controldata, and the agent's limit of open files";
 
-/// Checks that the data directory belongs to this cluster. `None`: it does. (section 4.3)
+/// Checks that the data directory belongs to this cluster. `None`: it does.
 pub async fn check_system_identifier(cycle: &mut Cycle<'_>) -> Option<Decision> {
     let Some(mine) = cycle.pg.system_id.clone() else {
         cycle.add_reason("HA-035", "the system identifier of the data directory cannot be read");
@@ -297,8 +295,7 @@ pub async fn check_system_identifier(cycle: &mut Cycle<'_>) -> Option<Decision> 
     }
 }
 
-/// Writes the system identifier of this server to a cluster that has none and no leader, after a
-/// start of this agent. (HA-038)
+/// Writes the system identifier of this server to a cluster that has none and no leader, after a start of this agent.
 async fn claim_system_identifier(cycle: &mut Cycle<'_>, mine: &str) -> Option<Decision> {
     // A standby cluster has only standbys; the identifier of one does not make it a primary.
     if let ServerStatus::Standby(_) = cycle.pg.server

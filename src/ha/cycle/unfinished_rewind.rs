@@ -1,4 +1,4 @@
-//! pg_rewind began to write and did not finish: the data directory holds files of two servers. (HA-350)
+//! pg_rewind began to write and did not finish: the data directory holds files of two servers.
 //!
 //! No server may start in it, whatever its control file says. It is rewound again or copied anew, also if
 //! the options that protect diverged data are off: it does not hold the member's own data any more.
@@ -73,7 +73,7 @@ pub async fn repair(cycle: &mut Cycle<'_>) -> Option<Decision> {
         format!("a rewind to {} did not finish: no server can use my data", unfinished.source);
     cycle.add_warning("HA-350", why);
     cycle.loop_state.recovery.is_start_pending = false;
-    cycle.ports.postgres.report_demotion(); // PG-089
+    cycle.ports.postgres.report_demotion();
     let leader = match cycle.lock.clone() {
         // The leader of a standby cluster keeps the lock during a rewind. Another member may have usable data.
         Lock::Mine { .. } => {
@@ -135,9 +135,8 @@ mod tests {
     use super::*;
     use hathi_dcs::Timeline;
 
-    /// Proves HA-350 (rewind or copy). A rewind to another primary than before would succeed and leave wrong
-    /// rows: PostgreSQL 17.12, `DROP TABLE` on the old primary, `DELETE` on the first source, a rewind cut short,
-    /// then a rewind to the next primary.
+    /// A rewind to another primary than before would succeed and leave wrong rows: PostgreSQL 17.12, `DROP TABLE` on
+    /// the old primary, `DELETE` on the first source, a rewind cut short, then a rewind to the next primary.
     #[test]
     fn only_the_same_primary_can_finish_a_rewind() {
         let unfinished = UnfinishedRewind { source: "b".into(), timeline: Timeline(2) };

@@ -1,4 +1,4 @@
-//! The part of a member in a major upgrade. (PG-830)
+//! The part of a member in a major upgrade.
 //!
 //! [`next_work`] is the rule, and the port `Upgrader` does the work.
 
@@ -15,8 +15,8 @@ const WAIT_POLL_MS: u64 = 1_000;
 /// Time in milliseconds that the other members have to write a lost record back.
 const LOST_RECORD_MS: u64 = 10_000;
 
-/// True if the DCS shows no end of this upgrade, and so would give out its id again. It may have lost a decision that only
-/// another member has read, and an undo would then run old data beside new ones. (HA-504)
+/// True if the DCS shows no end of this upgrade, and so would give out its id again. It may have lost a decision that
+/// only another member has read, and an undo would then run old data beside new ones.
 fn is_lost(view: &ClusterView, id: &str) -> bool {
     Operations::of(view).next_id(id.to_owned()) == id
 }
@@ -68,8 +68,8 @@ pub fn decide(cycle: &mut Cycle<'_>, work: UpgradeWork) -> Decision {
         return Decision::task("stopping PostgreSQL", task);
     }
     if let UpgradeWork::Wait(why) = work {
-        // A rollback resets the records, which the member that was held back must not take for their loss. (HA-450)
-        // Only the timeline of its note then shows that its next promotion is the cluster's. (HA-512)
+        // A rollback resets the records, which the member that was held back must not take for their loss. Only the
+        // timeline of its note then shows that its next promotion is the cluster's.
         if let Some(note) = cycle.pg.storage.records.as_ref().filter(|_| !cycle.pg.alive) {
             let (owner, led_timeline) = (note.owner.clone(), note.led_timeline);
             let blank = RecordsNote { owner, led_timeline, ..RecordsNote::default() };
