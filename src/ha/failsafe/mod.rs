@@ -1,5 +1,4 @@
-//! Failsafe mode: during a DCS outage the primary goes on if every member agrees. (section 13 of
-//! ha-loop.md)
+//! Failsafe mode: during a DCS outage the primary goes on if every member agrees.
 //!
 //! ```text
 //!  primary, DCS outage ──► POST /failsafe to every member of the last map ──► all accepted?
@@ -8,8 +7,8 @@
 //!  member that is asked ──► PromiseGuard: it does not run for leader while its promise binds,
 //!                           and treats the caller as the leader
 //! ```
-//! A member outside the map may not run for leader (HA-092), nor may a member of the map that gave
-//! its promise. So no member does.
+//! A member outside the map may not run for leader, nor may a member of the map that gave its promise. So no member
+//! does.
 
 use crate::context::Cycle;
 use crate::loop_state::failsafe::FailsafeState;
@@ -25,7 +24,7 @@ use hathi_model::testing::mutation::{Mutation, is_mutated};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// The map of members that the leader writes to the DCS. (HA-103)
+/// The map of members that the leader writes to the DCS.
 fn wanted_map(settings: &HaSettings, view: &ClusterView) -> Failsafe {
     let members = view.members.iter().filter_map(|member| {
         let url = member.data.api_url.clone()?;
@@ -36,8 +35,8 @@ fn wanted_map(settings: &HaSettings, view: &ClusterView) -> Failsafe {
     Failsafe(map)
 }
 
-/// Writes `/failsafe` if it has changed. Without failsafe mode the leader empties it, because a map that is not kept up would
-/// later exclude the members that have joined since, and even the last leader. (HA-066)
+/// Writes `/failsafe` if it has changed. Without failsafe mode the leader empties it, because a map that is not kept up
+/// would later exclude the members that have joined since, and even the last leader.
 pub async fn write_map(cycle: &mut Cycle<'_>) {
     let wanted = if cycle.settings.failsafe_mode {
         wanted_map(&cycle.settings, &cycle.view)
@@ -59,7 +58,7 @@ pub async fn write_map(cycle: &mut Cycle<'_>) {
     }
 }
 
-/// The members that must agree. (HA-156)
+/// The members that must agree.
 ///
 /// # Errors
 /// Why the primary cannot ask, and so cannot go on.
@@ -79,8 +78,7 @@ fn members_to_ask(
     Ok(all.into_iter().map(|(name, url)| (MemberName::from(name.as_str()), url)).collect())
 }
 
-/// Asks all members whether this primary may go on during a DCS outage, and extends the lease if
-/// all agree. (HA-154 … HA-156)
+/// Asks all members whether this primary may go on during a DCS outage, and extends the lease if all agree.
 pub async fn all_members_accept(cycle: &mut Cycle<'_>, until: Millis) -> bool {
     let members = match members_to_ask(&cycle.loop_state.failsafe, cycle.my_name()) {
         Ok(members) => members,
@@ -135,29 +133,26 @@ pub async fn all_members_accept(cycle: &mut Cycle<'_>, until: Millis) -> bool {
     true
 }
 
-/// Takes the positions from the members' answers, for the slots of members that stream from another
-/// one. (HA-156)
+/// Takes the positions from the members' answers, for the slots of members that stream from another one.
 fn apply_reported_positions(cycle: &mut Cycle<'_>, accepted: &BTreeMap<MemberName, Option<Lsn>>) {
     let mut view = (*cycle.view).clone();
     for member in &mut view.members {
         if let Some(Some(lsn)) = accepted.get(&member.name) {
             member.data.xlog_location = Some(*lsn);
-            // The replay position of the record is older than the outage, and would take precedence. (PG-264)
+            // The replay position of the record is older than the outage, and would take precedence.
             member.data.replay_lsn = None;
         }
     }
     cycle.view = Arc::new(view);
 }
 
-/// True if this member may not run for leader because `/failsafe` does not contain it. The map
-/// binds for one more ttl after the mode was switched off, because a primary without the DCS may
-/// not know of that yet. (HA-092)
+/// True if this member may not run for leader because `/failsafe` does not contain it. The map binds for one more ttl
+/// after the mode was switched off, because a primary without the DCS may not know of that yet.
 pub fn is_self_outside_map(cycle: &Cycle<'_>) -> bool {
     is_outside_map(cycle, cycle.my_name())
 }
 
-/// The view without the members that `/failsafe` excludes from elections, so that no member waits
-/// for one of them. (HA-075, HA-092)
+/// The view without the members that `/failsafe` excludes from elections, so that no member waits for one of them.
 pub fn eligible_members(cycle: &Cycle<'_>) -> ClusterView {
     let mut view = (*cycle.view).clone();
     view.members.retain(|member| !is_outside_map(cycle, &member.name));
@@ -175,8 +170,7 @@ pub fn is_outside_map(cycle: &Cycle<'_>, member: &MemberName) -> bool {
         && !is_mutated(Mutation::RaceOutsideFailsafe)
 }
 
-/// The members of `/failsafe`, which an election asks besides the members of the view. (section
-/// 8.2)
+/// The members of `/failsafe`, which an election asks besides the members of the view.
 pub fn failsafe_members(cycle: &Cycle<'_>) -> BTreeMap<MemberName, String> {
     let is_relevant = cycle.settings.failsafe_mode || may_have_promised(cycle);
     let map = cycle.view.failsafe.iter().filter(|_| is_relevant);
@@ -186,10 +180,9 @@ pub fn failsafe_members(cycle: &Cycle<'_>) -> BTreeMap<MemberName, String> {
         .collect()
 }
 
-/// True while a promise from before a restart of this agent may still bind. Promises are kept only
-/// in memory. Until the longest possible promise has expired, a member of `/failsafe` that does not
-/// answer counts as a running primary. That is also true if the mode was switched off meanwhile,
-/// because the primary with the promise may not know that. (HA-323, HA-993)
+/// True while a promise from before a restart of this agent may still bind. Promises are kept only in memory. Until the
+/// longest possible promise has expired, a member of `/failsafe` that does not answer counts as a running primary. That
+/// is also true if the mode was switched off meanwhile, because the primary with the promise may not know that.
 pub fn may_have_promised(cycle: &Cycle<'_>) -> bool {
     let since =
         cycle.loop_state.failsafe.agent_started_at.map_or(0, |began| cycle.now().since(began));

@@ -1,4 +1,4 @@
-//! Fast failover: the standbys watch the primary, and delete its leader lock when it is dead. (HA-420 … HA-426)
+//! Fast failover: the standbys watch the primary, and delete its leader lock when it is dead.
 //!
 //! ```text
 //!  standby ── ping, five times in fast_failover_timeout ──► primary
@@ -12,12 +12,12 @@
 //! All this only decides *when* the lock is free. [`detachment`](crate::sync::detachment) makes the election safe, so
 //! a mistake here costs a needless failover, and no confirmed commit.
 //!
-//! The primary also notices a silent standby, which the cycles then replace. (HA-840)
+//! The primary also notices a silent standby, which the cycles then replace.
 //!
-//! Both sides count rounds, not time, so that a member which stood still itself begins at zero. They run beside the cycles,
-//! which may be waiting for the DCS.
-//! This task is the one place outside the loop that stops PostgreSQL. It has no timer unless the cluster is armed.
-//! Safety needs no pause between two failovers, so only a series of them disarms the cluster. (HA-861)
+//! Both sides count rounds, not time, so that a member which stood still itself begins at zero. They run beside the
+//! cycles, which may be waiting for the DCS. This task is the one place outside the loop that stops PostgreSQL. It has
+//! no timer unless the cluster is armed. Safety needs no pause between two failovers, so only a series of them disarms
+//! the cluster.
 
 mod primary;
 mod standby;
@@ -41,7 +41,7 @@ use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// The length of a round in milliseconds. Every limit of the heartbeats is a number of rounds. (HA-860)
+/// The length of a round in milliseconds. Every limit of the heartbeats is a number of rounds.
 fn round_ms(ports: &Ports, heartbeats: &Heartbeats) -> u64 {
     let timeout_ms = ports.configuration.settings().fast_failover_timeout_ms;
     round_length_ms(timeout_ms, heartbeats.state.lock().round_trip_ms)
@@ -56,9 +56,9 @@ pub struct Heartbeats {
 
 #[derive(Debug, Default)]
 struct SharedState {
-    /// The last view with a leader, if it shows an armed cluster. It stays while the lock is free or the DCS is away.
-    /// A standby whose pings are refused has it too, because it has to find out when they count again.
-    /// So has a primary that watches its standbys. (HA-840)
+    /// The last view with a leader, if it shows an armed cluster. It stays while the lock is free or the DCS is away. A
+    /// standby whose pings are refused has it too, because it has to find out when they count again. So has a primary
+    /// that watches its standbys.
     armed_view: Option<Arc<ClusterView>>,
     /// The longest round trip between the members of `/sync` in that view, in milliseconds.
     round_trip_ms: u64,
@@ -68,18 +68,18 @@ struct SharedState {
     is_read_only: bool,
     detachment: Option<Detachment>,
     silent_primary: Option<MemberName>,
-    /// The other members that do not answer either. It counts only with a silent primary. (HA-862)
+    /// The other members that do not answer either. It counts only with a silent primary.
     silent_members: Vec<MemberName>,
     standby_watch: StandbyWatch,
     /// The time of the last ping of each member that had missed no answer.
     pinged_at: BTreeMap<MemberName, Millis>,
     /// The time of the last ping of any member, also of one that had missed an answer.
     last_ping_at: Option<Millis>,
-    /// The last answer of the primary said that the ping of this standby does not count. (HA-700)
+    /// The last answer of the primary said that the ping of this standby does not count.
     is_ping_refused: bool,
-    /// Some answer of a primary said that it needs no failsafe promise. (HA-993)
+    /// Some answer of a primary said that it needs no failsafe promise.
     are_old_promises_void: bool,
-    /// The last result of the agent's checks for the forecasts. (HA-900, HA-902, HA-904)
+    /// The last result of the agent's checks for the forecasts.
     health: HealthFindings,
     /// [`run`] has ended, as by a panic.
     has_ended: bool,
@@ -91,8 +91,8 @@ impl Heartbeats {
         Self { lease, state: Mutex::default() }
     }
 
-    /// Answers another member. A ping is noted only in an armed cluster, and only under the name of a member.
-    /// The caller has checked that it comes from a member. (REST-701)
+    /// Answers another member. A ping is noted only in an armed cluster, and only under the name of a member. The
+    /// caller has checked that it comes from a member.
     pub fn answer(&self, ping: Option<Ping>, now: Millis) -> Heartbeat {
         let (has_lease, has_handed_over) =
             (self.lease.until(now).is_some(), self.lease.has_handed_over());
@@ -118,7 +118,7 @@ impl Heartbeats {
         }
     }
 
-    /// Shows the result of a cycle. The next cycle must not begin its read before this. (HA-413)
+    /// Shows the result of a cycle. The next cycle must not begin its read before this.
     pub(crate) fn on_cycle_ended(
         &self,
         settings: &HaSettings,
@@ -165,7 +165,7 @@ impl Heartbeats {
         if state.silent_primary.is_some() { state.silent_members.clone() } else { Vec::new() }
     }
 
-    /// Returns the standbys that do not answer this primary, each with the rounds that it has missed. (HA-840)
+    /// Returns the standbys that do not answer this primary, each with the rounds that it has missed.
     pub fn suspected_standbys(&self) -> BTreeMap<MemberName, u64> {
         self.state.lock().standby_watch.missed(SUSPECT_ROUNDS)
     }
@@ -179,7 +179,7 @@ impl Heartbeats {
     }
 
     /// Notes whether the primary counts the pings, and starts the cycle that publishes a change. A primary that counts
-    /// none would step down at the next outage of the DCS, so the cluster must not stay armed. (HA-700)
+    /// none would step down at the next outage of the DCS, so the cluster must not stay armed.
     fn set_ping_refused(&self, is_refused: bool, events: &Events) {
         let was_refused = std::mem::replace(&mut self.state.lock().is_ping_refused, is_refused);
         if was_refused != is_refused {
@@ -205,7 +205,7 @@ impl Heartbeats {
         self.state.lock().has_ended
     }
 
-    /// True if a member has reached this agent, however late the answers are. (HA-425)
+    /// True if a member has reached this agent, however late the answers are.
     fn is_reached_since(&self, since: Millis) -> bool {
         self.state.lock().last_ping_at.is_some_and(|at| at >= since)
     }
@@ -238,7 +238,7 @@ impl Heartbeats {
     }
 }
 
-/// Notes the end of [`run`], however that ends, and starts the cycle that publishes it. (HA-433)
+/// Notes the end of [`run`], however that ends, and starts the cycle that publishes it.
 struct Running<'a>(&'a Heartbeats, &'a Events);
 
 impl Drop for Running<'_> {
@@ -270,7 +270,7 @@ mod tests {
     use futures::FutureExt;
     use hathi_model::peers::PeerFindings;
 
-    /// Proves HA-433: the end of the heartbeats starts a cycle, which shows it in the member's record.
+    /// The end of the heartbeats starts a cycle, which shows it in the member's record.
     #[test]
     fn a_member_without_heartbeats_is_not_armed() {
         let scene = || {
@@ -289,7 +289,6 @@ mod tests {
         }
     }
 
-    /// Proves HA-900 and HA-904 (the record).
     #[test]
     fn the_findings_for_the_forecasts_are_published() {
         let (heartbeats, (events, mut queue)) = (Heartbeats::default(), Events::new());
@@ -306,7 +305,6 @@ mod tests {
         assert!(came.done.publishes("\"dead\"") && came.done.publishes("wraparound"), "{came:?}");
     }
 
-    /// Proves HA-781 and HA-783 (the record).
     #[test]
     fn the_findings_about_other_members_are_published() {
         let (heartbeats, (events, mut queue)) = (Heartbeats::default(), Events::new());
@@ -329,7 +327,6 @@ mod tests {
         }
     }
 
-    /// Proves HA-422 and HA-425 (which pings count).
     #[test]
     fn a_standby_that_misses_answers_still_reaches_the_primary() {
         let mut view = ClusterView::default();
@@ -343,7 +340,7 @@ mod tests {
         assert!(heartbeats.pinged_since(Millis(0)).is_empty());
     }
 
-    /// Proves HA-700: each change starts a cycle, which shows the refusal in the member's record.
+    /// Each change starts a cycle, which shows the refusal in the member's record.
     #[test]
     fn a_member_whose_pings_are_refused_is_not_armed() {
         let (heartbeats, (events, mut queue)) = (Heartbeats::default(), Events::new());

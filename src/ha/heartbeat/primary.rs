@@ -1,5 +1,4 @@
 //! The primary's part: it rewrites its lock while its standbys may take it for dead, and steps down if it cannot.
-//! (HA-422, HA-425)
 
 use crate::events::Events;
 use crate::heartbeat::{Heartbeats, ROUNDS, round_ms, standby_watch};
@@ -17,7 +16,8 @@ use hathi_model::ports::Ports;
 use hathi_model::settings::FastFailoverMode;
 use hathi_model::testing::mutation::{Mutation, is_mutated};
 
-/// Rounds without a ping after which a standby counts as silent. The rest of the timeout is for the rewrite of the lock.
+/// Rounds without a ping after which a standby counts as silent. The rest of the timeout is for the rewrite of the
+/// lock.
 const SILENT_ROUNDS: u64 = 2;
 
 /// Runs as long as the cluster is armed under this member, `me`, or that member watches its standbys.
@@ -44,7 +44,7 @@ pub async fn watch_standbys(
         let silent_since = now.minus(SILENT_ROUNDS * round_ms);
         let heard = heartbeats.pinged_since(silent_since);
         let is_silent = |voter: &MemberName| !heard.iter().any(|name| is_same_name(name, voter));
-        // A silent standby may have led the DCS. (DCS-765)
+        // A silent standby may have led the DCS.
         let suspected = heartbeats.suspected_standbys();
         for member in &view.members {
             let lacks_pings =
@@ -58,7 +58,7 @@ pub async fn watch_standbys(
             && lease.failsafe_until(now).is_none()
             && armed_at < silent_since
             && view.sync.as_ref().is_some_and(|record| record.value.is_blocking_set(is_silent));
-        // The lease of an agent whose cycles hang has to end. (HA-303)
+        // The lease of an agent whose cycles hang has to end.
         let may_rewrite =
             !lease.is_stuck(now, settings.timing) && !is_mutated(Mutation::NeverRewritesLock);
         if may_be_revoked && may_rewrite && rewrite.is_terminated() {
@@ -75,7 +75,7 @@ pub async fn watch_standbys(
             futures::select_biased! {
                 () = watch => {},
                 result = rewrite => match result {
-                    // The rewrite may have taken back a lock that a successor has had meanwhile. (HA-414)
+                    // The rewrite may have taken back a lock that a successor has had meanwhile.
                     Ok(()) if unheard_rounds > 1 => {
                         (unheard_rounds, isolated_rounds) = (0, 0);
                         events.post(Event::Lease);
@@ -123,8 +123,8 @@ pub async fn watch_standbys(
 }
 
 /// The silence after which the primary stops, in milliseconds. It outlasts an election of the DCS, which takes up to a
-/// fifth of the ttl in the embedded store. A group of Citus cannot wait so long, because its successor waits for this stop.
-/// (DCS-391, HA-550)
+/// fifth of the ttl in the embedded store. A group of Citus cannot wait so long, because its successor waits for this
+/// stop.
 fn stop_after_ms(settings: &HaSettings, round_ms: u64) -> u64 {
     if is_mutated(Mutation::StepsDownAtOnce) {
         return settings.fast_failover_timeout_ms;
@@ -139,8 +139,8 @@ fn stop_after_ms(settings: &HaSettings, round_ms: u64) -> u64 {
 /// Stops PostgreSQL, which probably has a successor. To the cycles this looks like a crash after the end of the lease.
 ///
 /// The stop is immediate, and `synchronous_standby_names` stays as it is: with an empty one every waiting commit would
-/// succeed. A fast stop would wait for the standbys, and would archive the segment in which the timelines part.
-/// Like the guard's stop, it does not wait for the script `before_stop`. (HA-425)
+/// succeed. A fast stop would wait for the standbys, and would archive the segment in which the timelines part. Like
+/// the guard's stop, it does not wait for the script `before_stop`.
 async fn step_down(ports: &Ports, heartbeats: &Heartbeats) {
     ports.publish.report(HeartbeatEvent::SteppedDown);
     heartbeats.lease.end_locally();

@@ -1,4 +1,4 @@
-//! A standby's part: it pings the primary, and revokes the leader lock of a dead one. (HA-421, HA-423)
+//! A standby's part: it pings the primary, and revokes the leader lock of a dead one.
 
 use crate::events::Events;
 use crate::heartbeat::{Heartbeats, ROUNDS, round_ms};
@@ -16,7 +16,7 @@ use hathi_model::settings::FastFailoverMode;
 use hathi_model::testing::mutation::{Mutation, is_mutated};
 use std::collections::BTreeMap;
 
-/// Number of other members that a round asks during the election, which needs the time of their agents. (HA-982)
+/// Number of other members that a round asks during the election, which needs the time of their agents.
 const ASKED_IN_ELECTION: usize = 3;
 
 /// What a standby knows of the present silence of its primary.
@@ -30,8 +30,8 @@ struct Silence {
     unanswered_by_others: BTreeMap<MemberName, u64>,
     /// The lock as it was when `rounds` began to count.
     lock: Option<Leader>,
-    /// The DCS has answered after the last round. A standby that was cut off from everything thus needs one more round, in
-    /// which it may find the primary again.
+    /// The DCS has answered after the last round. A standby that was cut off from everything thus needs one more round,
+    /// in which it may find the primary again.
     has_read_lock: bool,
     /// The time at which the lock was revoked or found gone. In `observe` mode: at which it would have been revoked.
     revoked_at: Option<Millis>,
@@ -56,8 +56,8 @@ pub async fn watch_primary(
     while let Some(view) = heartbeats.view_led_by(primary) {
         let round_ms = round_ms(ports, heartbeats);
         let end = Deadline(ports.clock.now().plus(round_ms));
-        // The client of the DCS may be talking to the dead machine. A read that it gives up makes it turn to another server
-        // before a revocation needs one.
+        // The client of the DCS may be talking to the dead machine. A read that it gives up makes it turn to another
+        // server before a revocation needs one.
         let is_suspect = (1..ROUNDS - 1).contains(&silence.rounds);
         let warm_up =
             OptionFuture::from(is_suspect.then(|| ports.dcs.load(Freshness::Latest, end)));
@@ -67,7 +67,7 @@ pub async fn watch_primary(
             (silence.rounds > ROUNDS / 2).then(|| primary.clone());
         ports.clock.sleep_until(end.0).await;
         if silence.unanswered > 0 {
-            // The leader of the DCS avoids the primary's machine, but may have died with it, as in one site. (DCS-765)
+            // The leader of the DCS avoids the primary's machine, but may have died with it, as in one site.
             let others = silence.unanswered_by_others.iter().filter(|(_, rounds)| **rounds > 0);
             for name in others.map(|(name, _)| name).chain([primary]) {
                 ports.dcs.report_silent(name, round_ms);
@@ -78,7 +78,7 @@ pub async fn watch_primary(
             let copy = ports.dcs.load(Freshness::Watched, Deadline(end.0.plus(round_ms / 4))).await;
             silence.lock = copy.map_or_else(|_| view.leader.clone(), |copy| copy.leader);
         }
-        // Another member's primary relies on a failsafe promise for as long as it binds. (HA-103)
+        // Another member's primary relies on a failsafe promise for as long as it binds.
         let is_bound = || ports.promises.current_promise(end.0).is_some();
         if silence.rounds + 1 >= ROUNDS
             && silence.may_revoke(ports, end.0)
@@ -93,8 +93,8 @@ pub async fn watch_primary(
     heartbeats.state.lock().silent_primary = None;
 }
 
-/// Asks the primary whether it needs a failsafe promise, until it once needs none. The answer to a ping is only one byte.
-/// (HA-993, REST-835)
+/// Asks the primary whether it needs a failsafe promise, until it once needs none. The answer to a ping is only one
+/// byte.
 async fn ask_about_promises(
     ports: &Ports,
     heartbeats: &Heartbeats,
@@ -110,8 +110,8 @@ async fn ask_about_promises(
     }
 }
 
-/// Asks the primary's agent, and after a round without an answer also its PostgreSQL and the other members. Returns whether
-/// the members agree that the primary is dead.
+/// Asks the primary's agent, and after a round without an answer also its PostgreSQL and the other members. Returns
+/// whether the members agree that the primary is dead.
 async fn run_round(
     ports: &Ports,
     heartbeats: &Heartbeats,
@@ -132,7 +132,7 @@ async fn run_round(
         let Some(conn_url) = primary.data.conn_url.as_ref().filter(|_| has_missed) else {
             return (has_missed, Vec::new());
         };
-        // If every standby asked every other one about an agent that is merely late, they would all become late. (HA-982)
+        // If every standby asked every other one about an agent that is merely late, they would all become late.
         let postgres = ports.peers.accepts_connections(conn_url, end).shared();
         if silence.rounds == 1 {
             let now = ports.clock.now();
@@ -190,8 +190,8 @@ fn is_agreed(
         && view.sync.as_ref().is_some_and(|record| record.value.is_blocking_set(agrees))
 }
 
-/// Reads the lock, and revokes it if two reads with a round between them have shown no rewrite. True: the lock is gone, or
-/// would be in `observe` mode.
+/// Reads the lock, and revokes it if two reads with a round between them have shown no rewrite. True: the lock is gone,
+/// or would be in `observe` mode.
 async fn revoke_if_unchanged(
     ports: &Ports,
     primary: &MemberName,
@@ -234,7 +234,7 @@ mod tests {
     use super::*;
     use crate::tests::harness::Scenario;
 
-    /// Proves HA-982. No agent answers.
+    /// No agent answers.
     #[test]
     fn the_others_are_not_asked_about_a_primary_whose_server_lives() {
         for accepts in [true, false] {
@@ -260,7 +260,6 @@ mod tests {
         }
     }
 
-    /// Proves HA-982 (after the revocation).
     #[test]
     fn the_members_of_a_large_cluster_are_asked_in_turn_during_the_election() {
         let scene = Scenario::replica().set(|script| {

@@ -1,4 +1,4 @@
-//! The primary counts the rounds in which the machine of a standby gives no sign of life. (HA-840)
+//! The primary counts the rounds in which the machine of a standby gives no sign of life.
 //!
 //! Nothing is decided here. The cycles compare the count with the WAL sender, and give a standby up by the usual steps.
 
@@ -73,8 +73,8 @@ impl StandbyWatch {
     }
 }
 
-/// True if the standbys will send no pings until an operator changes something. The primary would have to ask them all the
-/// time, which an idle cluster must not pay for.
+/// True if the standbys will send no pings until an operator changes something. The primary would have to ask them all
+/// the time, which an idle cluster must not pay for.
 fn has_lasting_obstacle(view: &ClusterView) -> bool {
     const PASSING: [Obstacle; 4] = [
         Obstacle::NoPrimary,
@@ -85,7 +85,8 @@ fn has_lasting_obstacle(view: &ClusterView) -> bool {
     check_watched(view).is_err_and(|why| !PASSING.contains(&why.obstacle))
 }
 
-/// Counts one round, and asks the standbys whose pings are missing. Starts a cycle as long as one of them does not answer.
+/// Counts one round, and asks the standbys whose pings are missing. Starts a cycle as long as one of them does not
+/// answer.
 pub async fn run_round(
     ports: &Ports,
     heartbeats: &Heartbeats,
@@ -146,7 +147,6 @@ mod tests {
         (scene, heartbeats)
     }
 
-    /// Proves HA-840 (when the standbys are watched).
     #[test]
     fn only_a_lasting_obstacle_ends_the_watch() {
         let is_watched = |obstacle: Option<&str>, change: fn(&mut TestWorld)| {
@@ -163,7 +163,7 @@ mod tests {
         assert!(!is_watched(None, |it| it.pg.replication.senders[0].sync_state = "async".into()));
     }
 
-    /// Proves HA-840 (the rounds). The clock does not move in this test.
+    /// The clock does not move in this test.
     #[test]
     fn a_ping_or_an_answer_ends_the_count() {
         let (scene, heartbeats) = watching(None, |_| {});

@@ -1,4 +1,4 @@
-//! What the failover that the problem `election` advises would lose. (CTL-842)
+//! What the failover that the problem `election` advises would lose.
 
 use crate::rules::election_votes::Proof;
 use crate::survival::cluster::{Cluster, Standby};
@@ -38,7 +38,7 @@ fn describe_loss(view: &ClusterView, name: &MemberName) -> Option<String> {
     Some(format!("loses the commits in at least {missing} bytes of WAL that {name} lacks"))
 }
 
-/// Counts the votes for a standby at this position, whatever else keeps it from being elected. (HA-460)
+/// Counts the votes for a standby at this position, whatever else keeps it from being elected.
 fn has_every_commit(cluster: &Cluster<'_>, standby: &Standby<'_>, lsn: Lsn) -> bool {
     let Some(constraint) = &cluster.criteria.constraint else { return false };
     if !cluster.criteria.do_votes_decide || standby.status.ineligible.is_some() {

@@ -16,9 +16,9 @@ use hathi_model::peers::{PeerStatus, Probe};
 use hathi_model::settings::{CrossSiteMode, FastFailoverMode, RemotePrimary, SynchronousMode};
 use std::collections::BTreeSet;
 
-/// Bytes by which a standby that streams may exceed `maximum_lag_on_failover` and still count as level. The position of its
-/// slot is as old as the leader's, so the first margin only has to cover a burst of WAL. Its own record may be a `loop_wait`
-/// older. (HA-761)
+/// Bytes by which a standby that streams may exceed `maximum_lag_on_failover` and still count as level. The position of
+/// its slot is as old as the leader's, so the first margin only has to cover a burst of WAL. Its own record may be a
+/// `loop_wait` older.
 const SLOT_MARGIN: u64 = 16 << 20;
 const RECORD_MARGIN: u64 = 256 << 20;
 
@@ -29,7 +29,7 @@ pub struct Standby<'a> {
     /// The answer that it would give in an election, and below the same as the rules take it.
     pub status: PeerStatus,
     pub probe: Probe,
-    /// `/failsafe` keeps it out of elections. (HA-092)
+    /// `/failsafe` keeps it out of elections.
     pub is_outside_map: bool,
     /// `/sync` names it, or binds no election.
     pub is_named: bool,
@@ -50,7 +50,7 @@ pub struct Voter<'a> {
     is_down: bool,
 }
 
-/// Returns the voters of the store; none if an external one does not tell them. (HA-762, HA-903)
+/// Returns the voters of the store; none if an external one does not tell them.
 pub fn store_voters(view: &ClusterView) -> Vec<Voter<'_>> {
     let Some(store) = &view.store else {
         let voters = view.leader_member().into_iter().flat_map(|it| &it.data.store_voters);
@@ -71,10 +71,10 @@ pub struct Cluster<'a> {
     pub standbys: Vec<Standby<'a>>,
     /// With the limit of the lag, even if the votes decide.
     pub criteria: RaceCriteria,
-    /// The position of the standbys of which any one may be ahead of the others. (HA-761)
+    /// The position of the standbys of which any one may be ahead of the others.
     pub level: Lsn,
     settings: HaSettings,
-    /// The members of the embedded store that do not answer or are removed, and those that their upstream has lost. (HA-901)
+    /// The members of the embedded store that do not answer or are removed, and those that their upstream has lost.
     gone: Vec<&'a str>,
     voters: Vec<Voter<'a>>,
 }
@@ -183,7 +183,7 @@ impl<'a> Cluster<'a> {
         self.standbys.iter().filter(|standby| !lost.contains(standby.name)).collect()
     }
 
-    /// Returns what follows from this loss. (HA-760)
+    /// Returns what follows from this loss.
     pub fn forecast(&self, lost: &[MemberName]) -> Forecast {
         let outcome = match self.leader.filter(|leader| !lost.contains(&leader.name)) {
             Some(leader) => self.keep_leader(leader, lost),
@@ -201,7 +201,7 @@ impl<'a> Cluster<'a> {
         let commits_wait = self.view.status.may_commits_wait()
             && !self.is_standby_cluster()
             && constraint.is_some_and(|it| it.record.is_blocking_set(is_missing));
-        // A leader gives up a standby only after it has written `/sync`. (HA-762)
+        // A leader gives up a standby only after it has written `/sync`.
         let needs_no_store = self.settings.pause || self.is_accepted_by_all(leader, lost);
         if commits_wait || !needs_no_store {
             self.check_majority(lost)?;
@@ -226,7 +226,7 @@ impl<'a> Cluster<'a> {
             return Err(Cause::NoCandidate(Vec::new()));
         }
         self.check_election_is_held(lost)?;
-        // The standbys have the same transaction IDs. (HA-904)
+        // The standbys have the same transaction IDs.
         if let Some(leader) = self.leader.filter(|it| it.data.fitness().has(Unfit::Wraparound)) {
             return Err(Cause::UnfitLeader(leader.name.clone(), Unfit::Wraparound));
         }
@@ -256,7 +256,7 @@ impl<'a> Cluster<'a> {
         self.check_majority(lost)
     }
 
-    /// A store whose voters are unknown is taken to keep its majority. (HA-762, HA-903)
+    /// A store whose voters are unknown is taken to keep its majority.
     fn check_majority(&self, lost: &[MemberName]) -> Result<(), Cause> {
         let voters = Voters::count(self.voters.iter().map(|voter| {
             !voter.is_down && !lost.iter().any(|name| name.as_str() == voter.machine)
@@ -269,7 +269,7 @@ impl<'a> Cluster<'a> {
         Err(Cause::NoMajority { voters, gone, is_external: self.view.store.is_none() })
     }
 
-    /// Checks that one of the voters that are left reaches a majority, directly or through one other. (DCS-390, HA-978)
+    /// Checks that one of the voters that are left reaches a majority, directly or through one other.
     fn check_store_links(&self, lost: &[MemberName]) -> Result<(), Cause> {
         let members = self.view.members.iter();
         let closed =
@@ -291,7 +291,7 @@ impl<'a> Cluster<'a> {
         }
     }
 
-    /// True if failsafe mode lets the leader go on without the DCS. (HA-154)
+    /// True if failsafe mode lets the leader go on without the DCS.
     fn is_accepted_by_all(&self, leader: &Member, lost: &[MemberName]) -> bool {
         let answers = |name: MemberName| {
             self.view.member(&name).is_some()
@@ -310,7 +310,7 @@ impl<'a> Cluster<'a> {
         sync::is_requested(&self.settings) && self.settings.synchronous.strict
     }
 
-    /// Checks that a standby would confirm the commits that need one, with this member as the leader. (HA-763)
+    /// Checks that a standby would confirm the commits that need one, with this member as the leader.
     fn check_commits(
         &self,
         primary: &MemberName,
@@ -323,7 +323,7 @@ impl<'a> Cluster<'a> {
             let place = place_standby(mode, data.site.as_deref(), standby.data.site.as_deref());
             let upstream = standby.data.replicatefrom().filter(|from| from != standby.name);
             let cascades = upstream.is_some_and(|from| others().any(|it| *it.name == from));
-            // A paused replay ends no stream, and begins none. Nor does a closed port. (HA-849, HA-978)
+            // A paused replay ends no stream, and begins none. Nor does a closed port.
             let connects = !standby.data.replay_paused
                 && !standby.data.closed_ports.postgres.contains(primary)
                 || self.leader.is_some_and(|it| it.name == *primary);
@@ -332,7 +332,7 @@ impl<'a> Cluster<'a> {
                 && !cascades
                 && connects
         };
-        // `/status` says nothing about the values that a successor would have. (HA-570)
+        // `/status` says nothing about the values that a successor would have.
         let may_wait = self.view.status.may_commits_wait()
             || self.leader.is_none_or(|leader| leader.name != *primary);
         if self.is_strict() && may_wait && !others().any(|standby| can_be_chosen(standby)) {
@@ -342,7 +342,7 @@ impl<'a> Cluster<'a> {
     }
 
     /// Groups the machines that no rule tells apart, with the leader first and those of an external store last. Those
-    /// that are gone are left out, unless a voter of the store still runs there. (HA-764)
+    /// that are gone are left out, unless a voter of the store still runs there.
     pub fn group(&self, mut machines: Vec<MemberName>) -> Vec<Vec<MemberName>> {
         let leader = self.leader.map(|leader| &leader.name);
         machines.retain(|name| !self.is_gone(name) || self.store_votes(name) > 0);
@@ -411,7 +411,7 @@ fn stored_settings(view: &ClusterView) -> HaSettings {
     settings.cluster = ClusterSettings::clone(&ClusterSettings::stored(view));
     settings.standby_cluster =
         settings.cluster.standby_cluster.as_ref().map(|_| RemotePrimary { conn_url: None });
-    // The members go by their copies then, and only `/sync` shows whether the cluster is synchronous. (CFG-494)
+    // The members go by their copies then, and only `/sync` shows whether the cluster is synchronous.
     if view.config.is_none() {
         settings.cluster.synchronous.mode = SynchronousMode::Priority;
     }
@@ -439,7 +439,7 @@ fn is_down(state: Option<State>) -> bool {
     }
 }
 
-/// Returns the position of a standby that streams, if it is further behind than the age of the records explains. (HA-761)
+/// Returns the position of a standby that streams, if it is further behind than the age of the records explains.
 fn lagging_position(settings: &HaSettings, view: &ClusterView, member: &Member) -> Option<Lsn> {
     // The leader moves the slot of a cascading standby by that standby's record.
     let slot = view.status.slots.get(&member.name.slot_name()).copied();

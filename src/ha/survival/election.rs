@@ -1,8 +1,8 @@
-//! An election among the standbys that are left, by the rules that `cycle/election.rs` applies to real answers. (HA-760)
+//! An election among the standbys that are left, by the rules that `cycle/election.rs` applies to real answers.
 //!
-//! The records do not show which of the level standbys would be ahead, so each one is judged as if it were. That finds every
-//! possible winner. One of them does win in any order, because a standby that may not lead either excludes no other one, or
-//! sends it the WAL that it lacks (HA-462). `check_none_obstructs` has the exception.
+//! The records do not show which of the level standbys would be ahead, so each one is judged as if it were. That finds
+//! every possible winner. One of them does win in any order, because a standby that may not lead either excludes no
+//! other one, or sends it the WAL that it lacks. `check_none_obstructs` has the exception.
 
 use crate::rules::election_votes::Proof;
 use crate::rules::eligibility::{self, Ineligible, LocalCandidate, RaceCriteria};
@@ -89,7 +89,7 @@ pub fn judge(
     }
 }
 
-/// True if the position of this standby counts for the others. (8.2, HA-092)
+/// True if the position of this standby counts for the others.
 fn may_win(standby: &Standby<'_>) -> bool {
     standby.is_named && !standby.is_outside_map
 }
@@ -98,18 +98,18 @@ pub fn as_candidate(cluster: &Cluster<'_>, standby: &Standby<'_>, lsn: Lsn) -> L
     let timeline = standby.status.timeline.or(cluster.view.history.cluster_timeline());
     LocalCandidate {
         lsn,
-        // Any standby may have a backlog by then, and none gives way for long because of it. (HA-848)
+        // Any standby may have a backlog by then, and none gives way for long because of it.
         replayed: None,
         timeline: timeline.unwrap_or(Timeline(1)),
         failover_priority: standby.status.failover_priority,
         site: standby.status.site.clone(),
-        // A candidate gives way only for a while, so no forecast counts on that. (HA-972)
+        // A candidate gives way only for a while, so no forecast counts on that.
         comes_last: false,
     }
 }
 
-/// Checks that no candidate would wait for a standby that cannot win, if that one were ahead. Where the votes decide, such a
-/// wait ends after a ttl. (HA-466)
+/// Checks that no candidate would wait for a standby that cannot win, if that one were ahead. Where the votes decide,
+/// such a wait ends after a ttl.
 fn check_none_obstructs(
     cluster: &Cluster<'_>,
     candidates: &[&Standby<'_>],

@@ -1,5 +1,4 @@
 //! What a cluster survives: the rules of the election, run on the records for a loss that has not happened.
-//! (HA-760 … HA-764)
 //!
 //! ```text
 //!  view ─► cluster: the answer that each standby would give ─► for one loss: the leader stays, or an election ─► Forecast
@@ -22,11 +21,11 @@ use cluster::{Cluster, nodes, store_voters};
 use hathi_dcs::{ClusterView, MemberName};
 use std::collections::{BTreeMap, VecDeque};
 
-/// The number of losses that [`survival`] examines at most. That is enough for any cluster of nine machines, and for a large
-/// one whose standbys are mostly alike.
+/// The number of losses that [`survival`] examines at most. That is enough for any cluster of nine machines, and for a
+/// large one whose standbys are mostly alike.
 const MAX_CASES: usize = 1_000;
 
-/// Returns what happens if these [`machines`] are lost at the same moment. Unknown names are ignored. (HA-760)
+/// Returns what happens if these [`machines`] are lost at the same moment. Unknown names are ignored.
 pub fn forecast(view: &ClusterView, lost: &[MemberName]) -> Forecast {
     Cluster::of(view).forecast(lost)
 }
@@ -38,19 +37,19 @@ pub fn machines(view: &ClusterView) -> Vec<MemberName> {
     names.into_iter().collect()
 }
 
-/// False if the forecasts only assume that the store keeps working, because its voters are unknown. (HA-903)
+/// False if the forecasts only assume that the store keeps working, because its voters are unknown.
 pub fn is_store_counted(view: &ClusterView) -> bool {
     !store_voters(view).is_empty()
 }
 
-/// Returns the number of failures that the cluster survives, and the reason why it is not higher. (HA-764)
+/// Returns the number of failures that the cluster survives, and the reason why it is not higher.
 pub fn survival(view: &ClusterView) -> Survival {
     let cluster = Cluster::of(view);
     let (limit, first_lossy_size) = find_limit(&cluster, &cluster.group(machines(view)));
     let failures = limit.lost.len().saturating_sub(1);
     let may_lose_commits = first_lossy_size.is_some_and(|size| size <= failures);
     // The operator of a single node knows that it has no substitute, and so does that of a store with a single server.
-    // That server's machine is tried last, so it hides no other limit. (HA-905)
+    // That server's machine is tried last, so it hides no other limit.
     let nodes = nodes(view);
     let is_single_server = store_voters(view).len() == 1
         && matches!(limit.lost.as_slice(), [machine] if !nodes.contains(machine));
@@ -65,9 +64,9 @@ pub fn survival(view: &ClusterView) -> Survival {
     }
 }
 
-/// Checks whether this member could be elected if the leader alone were lost, or now if there is no leader. (HA-760)
+/// Checks whether this member could be elected if the leader alone were lost, or now if there is no leader.
 ///
-/// A standby that is not fit to take over fails this check, although it is elected if no other one can be. (HA-972)
+/// A standby that is not fit to take over fails this check, although it is elected if no other one can be.
 ///
 /// # Errors
 /// A clause that says why not.

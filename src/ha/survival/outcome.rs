@@ -8,13 +8,13 @@ use std::fmt;
 const MAX_NAMES: usize = 6;
 const MAX_REASONS: usize = 3;
 
-/// What follows from a loss of machines. (HA-760)
+/// What follows from a loss of machines.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Forecast {
     /// The leader goes on. `commits_wait`: only after it has given up a lost synchronous standby.
     LeaderStays { leader: MemberName, commits_wait: bool },
-    /// One of `candidates`, which are sorted and not empty, is elected. `at_once`: by fast failover, and otherwise after the
-    /// lease.
+    /// One of `candidates`, which are sorted and not empty, is elected. `at_once`: by fast failover, and otherwise
+    /// after the lease.
     Failover { candidates: Vec<MemberName>, may_lose_commits: bool, at_once: bool },
     /// There are no writes without an operator, or it depends on chance whether there are any.
     Outage(Cause),
@@ -23,40 +23,40 @@ pub enum Forecast {
 /// The cause of an outage. It is displayed as a clause about the present.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Cause {
-    /// Too few voters of the store are left. `gone`: the machines of those that do not answer even now. (HA-762, HA-903)
+    /// Too few voters of the store are left. `gone`: the machines of those that do not answer even now.
     NoMajority { voters: Voters, gone: Vec<MemberName>, is_external: bool },
-    /// The voters that are left do not reach each other. The first member cannot connect to the second. (HA-978)
+    /// The voters that are left do not reach each other. The first member cannot connect to the second.
     ClosedStorePort([MemberName; 2]),
     /// No member is promoted in a pause.
     Paused,
-    /// The cluster is paused and has no leader, but its primary may well accept writes. (HA-610)
+    /// The cluster is paused and has no leader, but its primary may well accept writes.
     UnmanagedPrimary(UnmanagedPrimary),
     /// `/sync` vouches for no standby.
     NoVoters,
-    /// Fewer than `needed` of the `voters` of `/sync` are left. `down`: those that do not run even now. (HA-460)
+    /// Fewer than `needed` of the `voters` of `/sync` are left. `down`: those that do not run even now.
     TooFewVotes { needed: u64, voters: Vec<MemberName>, down: Vec<MemberName> },
     /// No standby would be elected, each for its reason. Empty: no running standby is left.
     NoCandidate(Vec<(MemberName, String)>),
-    /// In strict mode this leader or candidate has no standby that it can choose. (HA-763)
+    /// In strict mode this leader or candidate has no standby that it can choose.
     NoSynchronousStandby(MemberName),
-    /// This leader is not fit to serve. (HA-763)
+    /// This leader is not fit to serve.
     UnfitLeader(MemberName, Unfit),
-    /// This standby could be elected, and is not fit to take over. (HA-763)
+    /// This standby could be elected, and is not fit to take over.
     UnfitCandidate(MemberName, Unfit),
-    /// The search has ended before this case, so the cluster may survive more. It is the cause of no forecast. (HA-764)
+    /// The search has ended before this case, so the cluster may survive more. It is the cause of no forecast.
     NotExamined,
 }
 
-/// The failures that a cluster survives. (HA-764)
+/// The failures that a cluster survives.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Survival {
     /// The cluster goes on accepting writes, unattended, after the loss of any set of this many machines.
     pub failures: usize,
     /// A failover among those cases may lose confirmed commits.
     pub may_lose_commits: bool,
-    /// An operator should act. (HA-905)
+    /// An operator should act.
     pub is_at_risk: bool,
-    /// Such a cluster never accepts writes, and needs only a leader. (HA-906)
+    /// Such a cluster never accepts writes, and needs only a leader.
     pub is_standby_cluster: bool,
     /// The first smallest case that is not survived.
     pub limit: Limit,
@@ -146,7 +146,7 @@ impl Cause {
         }
     }
 
-    /// Returns the cause as a clause. `is_supposed`: it would follow from a loss that has not happened. (CTL-831)
+    /// Returns the cause as a clause. `is_supposed`: it would follow from a loss that has not happened.
     pub fn describe(&self, is_supposed: bool) -> String {
         let verb = |present: &'static str, supposed: &'static str| {
             if is_supposed { supposed } else { present }
@@ -212,7 +212,7 @@ impl fmt::Display for Cause {
     }
 }
 
-/// Returns the clause that announces an outage. Most differences do other harm than to stop writes. (HA-906, HA-975)
+/// Returns the clause that announces an outage. Most differences do other harm than to stop writes.
 fn describe_outage(is_standby_cluster: bool, cause: &Cause) -> String {
     let verb = if *cause == Cause::NotExamined { "might" } else { "would" };
     if matches!(cause, Cause::UnfitCandidate(_, Unfit::Difference)) {
@@ -225,7 +225,7 @@ fn describe_outage(is_standby_cluster: bool, cause: &Cause) -> String {
 }
 
 impl Forecast {
-    /// Returns one line without a full stop. A standby cluster has neither writes nor commits of its own. (HA-906)
+    /// Returns one line without a full stop. A standby cluster has neither writes nor commits of its own.
     pub fn describe(&self, is_standby_cluster: bool) -> String {
         match self {
             Self::LeaderStays { leader, commits_wait: false } => {
@@ -253,7 +253,7 @@ impl Forecast {
 }
 
 impl Survival {
-    /// Returns the loss that is not survived, with its cause, as a clause. (CTL-831)
+    /// Returns the loss that is not survived, with its cause, as a clause.
     pub fn describe_limit(&self) -> String {
         let Limit { lost, is_every_machine, cause } = &self.limit;
         if lost.is_empty() {

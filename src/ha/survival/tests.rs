@@ -192,7 +192,6 @@ fn assert_forecasts(table: &[(Case, &str, &str)]) {
     }
 }
 
-/// Proves HA-760.
 #[test]
 fn the_rules_of_the_election_say_who_would_lead() {
     let fast = || Case::quorum(3, 1).set("fast_failover", "on");
@@ -235,7 +234,6 @@ fn the_rules_of_the_election_say_who_would_lead() {
     ]);
 }
 
-/// Proves HA-761.
 #[test]
 fn an_old_record_is_no_lag() {
     let two = || Case::asynchronous(2);
@@ -253,7 +251,6 @@ fn an_old_record_is_no_lag() {
     ]);
 }
 
-/// Proves HA-762.
 #[test]
 fn the_majority_of_the_store_counts() {
     let three = || Case::asynchronous(3).embedded("");
@@ -273,7 +270,6 @@ fn the_majority_of_the_store_counts() {
     ]);
 }
 
-/// Proves HA-763.
 #[test]
 fn a_leader_counts_only_if_a_client_can_commit() {
     let strict = |size: usize| Case::quorum(size, 1).set("synchronous_mode_strict", true);
@@ -298,7 +294,6 @@ fn a_leader_counts_only_if_a_client_can_commit() {
     ]);
 }
 
-/// Proves HA-901, HA-903, HA-904 and HA-905.
 #[test]
 fn the_findings_of_the_agents_lower_the_figure() {
     let three = || Case::asynchronous(3);
@@ -341,7 +336,6 @@ fn the_findings_of_the_agents_lower_the_figure() {
     assert!(cause.advice().starts_with("repair the store on db3"), "{cause}");
 }
 
-/// Proves HA-970 and HA-972 (the forecast).
 #[test]
 fn no_standby_is_counted_on_that_could_not_take_over() {
     for &reason in Unfit::ALL {
@@ -359,7 +353,6 @@ fn no_standby_is_counted_on_that_could_not_take_over() {
     ]);
 }
 
-/// Proves HA-907.
 #[test]
 fn a_refused_login_costs_fast_failover_and_failsafe_mode() {
     let refused = || Some(FastFailoverRecord { obstacle: Some("ping_refused".to_owned()) });
@@ -373,7 +366,7 @@ fn a_refused_login_costs_fast_failover_and_failsafe_mode() {
     assert_eq!(figures.map(|case| survival(&case.0).failures), [1, 0]);
 }
 
-/// Proves HA-906: the synchronous settings have no effect there, and no text speaks of writes or commits.
+/// The synchronous settings have no effect there, and no text speaks of writes or commits.
 #[test]
 fn a_standby_cluster_needs_only_a_leader() {
     let case = Case::new(3, json!({"synchronous_mode": "quorum", "synchronous_mode_strict": true}))
@@ -393,7 +386,6 @@ fn a_standby_cluster_needs_only_a_leader() {
     assert_eq!(survival(&paused.0).to_string(), "has no working leader");
 }
 
-/// Proves HA-764.
 #[test]
 fn the_figure_ends_at_the_first_loss_that_is_not_survived() {
     let refusing = Case::quorum(3, 1).unfit("db1", Unfit::Sessions);
@@ -417,7 +409,6 @@ fn the_figure_ends_at_the_first_loss_that_is_not_survived() {
     }
 }
 
-/// Proves HA-764.
 #[test]
 fn a_large_cluster_is_judged_by_few_cases() {
     assert_eq!(survival(&Case::asynchronous(50).0).failures, 49);
@@ -432,7 +423,6 @@ fn a_large_cluster_is_judged_by_few_cases() {
     assert_eq!((found.failures, found.limit.cause), (4, Cause::NotExamined));
 }
 
-/// Proves CTL-831.
 #[test]
 fn the_words_have_the_real_names() {
     let five = Case::quorum(5, 1).embedded("").site("db1 db2", "east").site("db3", "west");
@@ -458,7 +448,6 @@ fn the_words_have_the_real_names() {
     assert_eq!(line, "db2 or db3 would lead at once, without lost commits");
 }
 
-/// Proves HA-760.
 #[test]
 fn a_member_can_take_over_only_if_it_could_be_elected() {
     let judge = |case: Case, name: &str| can_take_over(&case.0, &name.into());
@@ -476,7 +465,6 @@ fn a_member_can_take_over_only_if_it_could_be_elected() {
     }
 }
 
-/// Proves CTL-842.
 #[test]
 fn advice_warns_of_the_loss_that_is_known() {
     let (none, unknown) = ("and loses no confirmed commit", "cannot be known");
@@ -502,7 +490,6 @@ fn advice_warns_of_the_loss_that_is_known() {
     }
 }
 
-/// Proves HA-978 (the forecast).
 #[test]
 fn no_forecast_counts_on_a_closed_port() {
     let store = |size| {

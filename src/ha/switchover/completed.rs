@@ -1,5 +1,5 @@
-//! Puts the two parts of a handover together, as the members of both leaders published them, and tells a handover from a
-//! failover. (REST-504, REST-640)
+//! Puts the two parts of a handover together, as the members of both leaders published them, and tells a handover from
+//! a failover.
 
 use hathi_dcs::{ClusterView, HandoverPart, Member, MemberName, Role, State};
 use hathi_model::cluster_settings::ClusterSettings;
@@ -64,7 +64,7 @@ fn announced_part(member: &Member) -> Option<&HandoverPart> {
 }
 
 /// Returns for how long an answer to the operator may wait for the end of this handover, in milliseconds from the
-/// moment at which the next leader was seen to have the lock. (REST-505)
+/// moment at which the next leader was seen to have the lock.
 pub fn reply_wait_limit_ms(view: &ClusterView, old_leader: &MemberName) -> u64 {
     if view.member(old_leader).and_then(announced_part).is_none() {
         return 0;
@@ -77,12 +77,13 @@ pub fn reply_wait_limit_ms(view: &ClusterView, old_leader: &MemberName) -> u64 {
     }
 }
 
-/// Time in milliseconds that the old leader has to show its handover, from the moment at which the next leader was seen.
+/// Time in milliseconds that the old leader has to show its handover, from the moment at which the next leader was
+/// seen.
 pub const HANDOVER_EVIDENCE_MS: u64 = 10_000;
 
 /// Returns the answer to a request after which another member than `old_leader` has had the lock for `waited_ms`. A
 /// switchover promises that no commit is lost, so it succeeds only if the old leader shows that it has handed over.
-/// `None`: that may still be shown. (REST-640)
+/// `None`: that may still be shown.
 pub fn judge_change(
     view: &ClusterView,
     request: &SwitchoverRequest,
@@ -114,7 +115,7 @@ pub fn judge_change(
     Some(OperatorReply::new(503, text))
 }
 
-/// True if the leader's record shows no promotion yet. Patroni may publish its role a whole cycle later. (REST-505)
+/// True if the leader's record shows no promotion yet. Patroni may publish its role a whole cycle later.
 fn awaits_promotion(view: &ClusterView) -> bool {
     let is_standby =
         |it: &Member| !matches!(it.data.role, Some(Role::Primary | Role::StandbyLeader));
@@ -122,7 +123,7 @@ fn awaits_promotion(view: &ClusterView) -> bool {
         && find_completed(view).is_none()
 }
 
-/// True if the new primary is a member of hathi, and has not shown that a commit can end on it. (REST-505)
+/// True if the new primary is a member of hathi, and has not shown that a commit can end on it.
 fn awaits_first_commit(view: &ClusterView) -> bool {
     let primary = view.leader_member().filter(|it| it.data.role == Some(Role::Primary));
     primary.is_some_and(|it| it.data.agent.is_some() && it.data.handover.is_none())

@@ -1,5 +1,4 @@
 //! Failback: the leader requests a switchover to a preferred member. From there on the request is like an operator's.
-//! (HA-920 … HA-926)
 
 use crate::context::Cycle;
 use crate::rules::failback;
@@ -30,7 +29,7 @@ pub async fn run(cycle: &mut Cycle<'_>) {
     }
 }
 
-/// Returns why the leader withdraws this request, if it is a failback that has met an obstacle since. (HA-926)
+/// Returns why the leader withdraws this request, if it is a failback that has met an obstacle since.
 pub fn find_withdrawal(cycle: &Cycle<'_>, request: &Failover) -> Option<String> {
     if !cycle.loop_state.switchover.failback.is_own_request(request) {
         return None;
@@ -45,7 +44,7 @@ fn find_obstacle(cycle: &Cycle<'_>) -> Option<&'static str> {
     failback::find_obstacle(&cycle.settings, &cycle.view, has_scheduled_restart)
 }
 
-/// Returns the rule and the reason by which this cycle does not count for the member. (HA-921, HA-922)
+/// Returns the rule and the reason by which this cycle does not count for the member.
 async fn find_refusal(cycle: &mut Cycle<'_>, member: &Member) -> Option<(&'static str, String)> {
     if let Some(why) = find_obstacle(cycle) {
         return Some(("HA-922", format!("not while {why}")));

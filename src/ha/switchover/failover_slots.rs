@@ -1,5 +1,5 @@
-//! The failover slots and the declared logical slots in a planned switchover: a consumer continues on the
-//! next leader only if its slot is ready there. (PG-572, PG-941)
+//! The failover slots and the declared logical slots in a planned switchover: a consumer continues on the next leader
+//! only if its slot is ready there.
 //!
 //! PostgreSQL's copy of a slot is of use once the consumer has confirmed more than the standby had
 //! when the copy began, which can take minutes. So the leader waits for a while (`preparation`), and goes on
@@ -57,7 +57,7 @@ pub fn must_copy_now(cycle: &mut Cycle<'_>) -> bool {
         return false;
     }
     let is_due = match stored.value.scheduled_at {
-        // The leader postpones the request while it waits. (HA-826)
+        // The leader postpones the request while it waits.
         Some(_) if preparation::of_leader(&cycle.view).is_some() => true,
         Some(at) => cycle.schedule_state(&at) == ScheduleState::Now,
         None => true,
@@ -108,7 +108,7 @@ pub async fn report_lost_slots(
     }
     let ready = match ask_for_slots(ports, view, leader).await {
         Ok(ready) => ready,
-        // PG-882
+        // Silence would look like a check that has passed.
         Err(why) => return Some(format!("the failover slots of {leader} were not checked: {why}")),
     };
     let lost: Vec<&str> =
@@ -121,7 +121,7 @@ pub async fn report_lost_slots(
     })
 }
 
-/// Tells the operator which candidates of a failed switchover lack declared logical slots. (PG-941)
+/// Tells the operator which candidates of a failed switchover lack declared logical slots.
 pub async fn report_missing_slots(
     ports: &Ports,
     view: &ClusterView,

@@ -1,4 +1,4 @@
-//! Measures this member's part of a handover. (REST-504)
+//! Measures this member's part of a handover.
 
 use hathi_dcs::{HandoverAnnouncement, HandoverPart, Lsn, Millis};
 use hathi_model::handover::HandoverStep;

@@ -1,5 +1,4 @@
 //! Switchover and failover on the leader: checks the operator's request, and starts the demotion.
-//! (section 11.1 of docs/spec/ha-loop.md)
 
 use crate::automatic_config;
 use crate::context::Cycle;
@@ -11,12 +10,11 @@ use crate::switchover::request::CandidateSearch;
 use crate::switchover::{failback, preparation, request};
 use hathi_dcs::Failover;
 
-/// Why a switchover is refused. It promises that no commit is lost, which needs a clean stop. (HA-472)
+/// Why a switchover is refused. It promises that no commit is lost, which needs a clean stop.
 const NO_CLEAN_STOP: &str =
     "PostgreSQL does not answer, so it cannot stop cleanly; a failover does not need that";
 
 /// Handles an operator's request on the owner of the leader lock. `None`: there is nothing to do.
-/// (HA-070)
 pub async fn handle_request(cycle: &mut Cycle<'_>) -> Option<Decision> {
     let stored = cycle.view.pending_failover()?.clone();
     let (request, version) = (stored.value.clone(), stored.version);
@@ -48,6 +46,7 @@ pub async fn handle_request(cycle: &mut Cycle<'_>) -> Option<Decision> {
         return reject_request(cycle, "HA-070", "I am the leader already").await;
     }
     if cycle.loop_state.switchover.demoted_for == Some(version) {
+        // The request is still there only because its deletion was lost. A second demotion would not help. (INV-24)
         return reject_request(cycle, "HA-070", "I was demoted for it, and no member took over")
             .await;
     }
@@ -79,7 +78,7 @@ pub async fn handle_request(cycle: &mut Cycle<'_>) -> Option<Decision> {
     reject_request(cycle, "HA-070", &why).await
 }
 
-/// Asks the members that the request allows whether one of them could take over now. (HA-070)
+/// Asks the members that the request allows whether one of them could take over now.
 pub async fn find_requested_candidate(
     cycle: &mut Cycle<'_>,
     request: &Failover,
@@ -94,7 +93,7 @@ pub async fn find_requested_candidate(
 /// Deletes the request, and lets the cycle go on.
 async fn reject_request(cycle: &mut Cycle<'_>, rule: &'static str, why: &str) -> Option<Decision> {
     cycle.add_reason(rule, why);
-    // The member that answers the operator reads the record as soon as the request is gone. (REST-795)
+    // The member that answers the operator reads the record as soon as the request is gone.
     if cycle.loop_state.switchover.refusal.is_some() {
         let (settings, by) = (cycle.settings.clone(), cycle.dcs_deadline());
         member_record::publish(cycle.ports, cycle.loop_state, &settings, &cycle.pg, true, by).await;
@@ -107,7 +106,7 @@ async fn reject_request(cycle: &mut Cycle<'_>, rule: &'static str, why: &str) ->
     None
 }
 
-/// Asks the other members whether one of them could take over now. (HA-076)
+/// Asks the other members whether one of them could take over now.
 pub async fn can_any_member_take_over(cycle: &mut Cycle<'_>) -> bool {
     let me = cycle.my_name().clone();
     let criteria = request::candidate_criteria(&cycle.settings, &cycle.view, None, cycle.my_lsn());

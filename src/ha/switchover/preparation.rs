@@ -1,5 +1,4 @@
 //! The preparation of a switchover: the leader goes on with its cycles, and clients write, until the cut is short.
-//! (HA-820 … HA-826, PG-572)
 //!
 //! ```text
 //!  request ──► nothing is behind ─────────────────────────────────────────────► demotion
@@ -46,7 +45,7 @@ struct Successor {
     lacks: Vec<String>,
     /// Those of `lacks` that are declared.
     lacks_declared: Vec<String>,
-    /// It is not fit to take over. (HA-972)
+    /// It is not fit to take over.
     comes_last: bool,
     /// The bytes by which its replay is behind.
     backlog: u64,
@@ -98,7 +97,7 @@ async fn judge(
     }
     let waited_ms = now.since(wait.since);
     let left_ms = limit_ms.saturating_sub(waited_ms);
-    // Under load each standby is behind now and then, so the election keeps its choice for a moment. (HA-823)
+    // Under load each standby is behind now and then, so the election keeps its choice for a moment.
     let is_behind = |name: MemberName| wait.backlogs.bytes_behind(&Work::Replay(name)) > 0;
     let has_choice = request.candidate.is_none()
         && request::possible_successors(&settings, &view).into_iter().any(is_behind);
@@ -187,7 +186,7 @@ async fn judge(
     Readiness::Begin
 }
 
-/// Takes an observation of the primary into `backlogs`. An archiver that fails is left out. (HA-820, PG-710)
+/// Takes an observation of the primary into `backlogs`. An archiver that fails is left out.
 pub async fn update_backlogs(
     ports: &Ports,
     backlogs: &mut Backlogs,
@@ -244,7 +243,7 @@ async fn examine(
     Successor { name, lacks, lacks_declared, comes_last, backlog, preference }
 }
 
-/// Schedules a request that waits for a time after the end of the wait. (HA-826)
+/// Schedules a request that waits for a time after the end of the wait.
 async fn postpone(
     cycle: &mut Cycle<'_>,
     wait: &mut RequestWait,
@@ -296,7 +295,7 @@ pub fn of_leader(view: &ClusterView) -> Option<&Preparation> {
     view.leader_member()?.data.preparation.as_ref().filter(|it| !it.behind.is_empty())
 }
 
-/// Ends the sessions that hold the replay of this standby, while the leader waits for that replay. (HA-824)
+/// Ends the sessions that hold the replay of this standby, while the leader waits for that replay.
 pub async fn hasten_replay(cycle: &mut Cycle<'_>) {
     let is_awaited = of_leader(&cycle.view).is_some_and(|it| it.standbys.contains(cycle.my_name()));
     if !is_awaited || !matches!(cycle.pg.server, ServerStatus::Standby(_)) {

@@ -1,5 +1,5 @@
-//! The operator's request for another leader: the checks before it is written, the choice of a
-//! candidate, and the reply. (REST-190, HA-070, HA-076)
+//! The operator's request for another leader: the checks before it is written, the choice of a candidate, and the
+//! reply.
 
 use crate::context::Cycle;
 use crate::peers;
@@ -21,25 +21,25 @@ use hathi_model::peers::{PeerStatus, Probe};
 use hathi_model::ports::Ports;
 use hathi_model::settings::SynchronousMode;
 
-/// The requirements for a member to take over. (HA-076)
+/// The requirements for a member to take over.
 #[derive(Clone, Copy, Debug)]
 pub struct CandidateCriteria<'a> {
     /// Only this member, if given.
     pub candidate: Option<&'a MemberName>,
-    /// Only a member of this site, if given. The others still count for the quorum. (HA-405)
+    /// Only a member of this site, if given. The others still count for the quorum.
     pub site: Option<&'a str>,
     /// The position it is compared with. `maximum_lag` is how many bytes of it may be missing.
     pub lsn: Lsn,
     pub maximum_lag: u64,
     /// `None`: not checked.
     pub timeline: Option<Timeline>,
-    /// Only a member that this `/sync` names. (section 12)
+    /// Only a member that this `/sync` names.
     pub record: Option<&'a SyncState>,
     /// Number of members of `record` that must answer besides one, because an election has to see them.
     pub quorum: Option<u64>,
-    /// The request is a failover to a named member, which overrules what that member says against itself. (HA-371)
+    /// The request is a failover to a named member, which overrules what that member says against itself.
     pub overrules_gate: bool,
-    /// A member outside `record` will do, if the members of the record that answer can vouch for it. (HA-460)
+    /// A member outside `record` will do, if the members of the record that answer can vouch for it.
     pub accepts_unnamed: bool,
 }
 
@@ -48,7 +48,7 @@ pub struct CandidateCriteria<'a> {
 pub struct CandidateSearch {
     /// The first member that can.
     pub candidate: Option<MemberName>,
-    /// The members that cannot, each with the reason. (REST-463)
+    /// The members that cannot, each with the reason.
     pub refused: Vec<(MemberName, String)>,
 }
 
@@ -63,8 +63,8 @@ impl CandidateSearch {
     }
 }
 
-/// Asks the members that may take over from `from`, all at once. Ends with the first one that can, or at `by`, which on a
-/// leader must come before its demotion is due. (HA-076, HA-304)
+/// Asks the members that may take over from `from`, all at once. Ends with the first one that can, or at `by`, which on
+/// a leader must come before its demotion is due.
 pub async fn find_candidate(
     ports: &Ports,
     view: &ClusterView,
@@ -98,7 +98,7 @@ pub async fn find_candidate(
     let (mut votes, mut found) = (0_u64, None);
     while let Some((name, probe)) = answers.next().await {
         let probe = if criteria.overrules_gate { overrule_gate(probe, view) } else { probe };
-        // A member that may not lead still votes. (HA-460)
+        // A member that may not lead still votes.
         let as_voter = probe.running().ok().map(|answer| {
             Probe::Answered(PeerStatus { fitness: Fitness::default(), ..answer.clone() })
         });
@@ -123,7 +123,7 @@ pub async fn find_candidate(
     search
 }
 
-/// Asks one member whether it can take over from this leader in a switchover that names it. (HA-076)
+/// Asks one member whether it can take over from this leader in a switchover that names it.
 pub async fn check_candidate(cycle: &Cycle<'_>, name: &MemberName) -> CandidateSearch {
     let criteria = candidate_criteria(&cycle.settings, &cycle.view, Some(name), cycle.my_lsn());
     let (me, by) = (cycle.my_name(), cycle.probe_deadline());
@@ -138,8 +138,8 @@ pub fn is_in_site(member: &Member, site: Option<&str>) -> bool {
     site.is_none() || member.data.site.as_deref() == site
 }
 
-/// Returns the answer of a member as if its gate were open. A member that the gate keeps down starts for the request, but
-/// no leader is stopped for such a member.
+/// Returns the answer of a member as if its gate were open. A member that the gate keeps down starts for the request,
+/// but no leader is stopped for such a member.
 pub fn overrule_gate(probe: Probe, view: &ClusterView) -> Probe {
     match probe {
         Probe::Stopped(status) if status.ineligible.is_none() || view.leader.is_some() => {
@@ -164,7 +164,7 @@ fn named_successor<'a>(
         .map_or((None, None), |request| (request.candidate.as_ref(), request.site.as_deref()))
 }
 
-/// The receivers that the stop of this leader has to wait for. (PG-521)
+/// The receivers that the stop of this leader has to wait for.
 pub fn successors(settings: &HaSettings, view: &ClusterView) -> WalReceivers {
     let record = sync::active_record(settings, view).map(|sync| &sync.value);
     if named_successor(settings, view).0.is_none()
@@ -195,8 +195,7 @@ pub fn possible_successors(settings: &HaSettings, view: &ClusterView) -> Vec<Mem
 /// accepts writes meanwhile.
 const RECHECK_INTERVAL_MS: (u64, u64) = (10, 100);
 
-/// Waits until another member has all WAL up to this position. The server has written it, and it is
-/// on its way. (HA-105)
+/// Waits until another member has all WAL up to this position. The server has written it, and it is on its way.
 pub async fn wait_for_caught_up_member(ports: &Ports, view: &ClusterView, lsn: Lsn) {
     let (mut interval_ms, max_interval_ms) = RECHECK_INTERVAL_MS;
     while !has_caught_up_member(ports, view, lsn).await {
@@ -205,7 +204,7 @@ pub async fn wait_for_caught_up_member(ports: &Ports, view: &ClusterView, lsn: L
     }
 }
 
-/// True if another member that may take over has all WAL up to this position. (HA-105)
+/// True if another member that may take over has all WAL up to this position.
 pub async fn has_caught_up_member(ports: &Ports, view: &ClusterView, lsn: Lsn) -> bool {
     let settings = ports.configuration.settings();
     let (candidate, site) = named_successor(&settings, view);
@@ -221,7 +220,7 @@ pub async fn has_caught_up_member(ports: &Ports, view: &ClusterView, lsn: Lsn) -
         .is_some()
 }
 
-/// Returns the requirements for the successor in a planned change of the leader. (HA-076)
+/// Returns the requirements for the successor in a planned change of the leader.
 pub fn candidate_criteria<'a>(
     settings: &HaSettings,
     view: &'a ClusterView,
@@ -231,7 +230,7 @@ pub fn candidate_criteria<'a>(
     let timeline = eligibility::required_timeline(settings, view);
     let record = sync::active_record(settings, view).map(|sync| &sync.value);
     let votes = record.filter(|record| candidate.is_none() && sync::needs_votes(settings, record));
-    // HA-461
+    // If the votes prove that the successor has every confirmed commit, its lag loses none.
     let is_lag_harmless = settings.standby_cluster.is_none()
         && record.is_some_and(|record| match candidate {
             Some(candidate) => sync::is_lag_harmless(view, record, candidate),
@@ -250,7 +249,7 @@ pub fn candidate_criteria<'a>(
     }
 }
 
-/// Returns the requirements for the successor that an operator asks for. (HA-076, HA-405)
+/// Returns the requirements for the successor that an operator asks for.
 pub fn requested_criteria<'a>(
     settings: &HaSettings,
     view: &'a ClusterView,
@@ -266,7 +265,6 @@ pub fn requested_criteria<'a>(
 }
 
 /// True for a failover to a named member, which is allowed even if that member may lack commits.
-/// (HA-076)
 pub fn is_manual_failover(request: &Failover) -> bool {
     request.leader.is_none() && request.candidate.is_some()
 }
@@ -278,7 +276,7 @@ impl CandidateCriteria<'_> {
     }
 }
 
-/// Refuses a request that synchronous replication does not allow. (REST-190, checks 14 and 16)
+/// Refuses a request that synchronous replication does not allow.
 fn synchronous_refusal(
     settings: &HaSettings,
     view: &ClusterView,
@@ -307,8 +305,8 @@ fn synchronous_refusal(
     }
 }
 
-/// Checks the request and writes `/failover`: reads the DCS, then asks the candidates. Returns the
-/// leader at the time of the request, for [`await_outcome`]. (REST-190, checks 10 … 20)
+/// Checks the request and writes `/failover`: reads the DCS, then asks the candidates. Returns the leader at the time
+/// of the request, for [`await_outcome`]. Order and words of the refusals are Patroni's.
 ///
 /// # Errors
 /// The refusal for the operator.
@@ -359,7 +357,8 @@ pub async fn submit(
         return Err(OperatorReply::new(412, text));
     }
     if let Some(primary) = peers::probe_unmanaged_primary(ports, &view).await {
-        let text = format!("{action} is not possible: {}", primary.refusal()); // HA-610
+        // A standby would be promoted beside that primary.
+        let text = format!("{action} is not possible: {}", primary.refusal());
         return Err(OperatorReply::new(412, text));
     }
     if failover.scheduled_at.is_none() {
@@ -375,7 +374,7 @@ pub async fn submit(
                 format!("{action} is not possible: cluster does not have members except leader");
             return Err(OperatorReply::new(412, text));
         }
-        // The leader judges lag and timeline. (REST-191)
+        // The leader judges lag and timeline.
         let criteria = CandidateCriteria {
             candidate: failover.candidate.as_ref(),
             site: failover.site.as_deref(),
@@ -390,8 +389,7 @@ pub async fn submit(
             overrules_gate: is_manual_failover(failover),
             accepts_unnamed: false,
         };
-        // If the candidate is the leader itself, it is asked as well, and its HA loop deletes the
-        // request. (REST-193)
+        // If the candidate is the leader itself, it is asked as well, and its HA loop deletes the request.
         let from = leader.as_ref().filter(|_| failover.candidate.is_none());
         let search =
             find_candidate(ports, &view, from, criteria, peers::probe_deadline(ports)).await;
@@ -409,9 +407,8 @@ pub async fn submit(
     }
 }
 
-/// Waits for the outcome of the request. Changes in the DCS wake it, so it does not poll. A scheduled
-/// request is answered at once. The time in which the leader prepares does not count towards `by`. (REST-192, REST-464,
-/// REST-796)
+/// Waits for the outcome of the request. Changes in the DCS wake it, so it does not poll. A scheduled request is
+/// answered at once. The time in which the leader prepares does not count towards `by`.
 pub async fn await_outcome(
     ports: &Ports,
     request: &SwitchoverRequest,
@@ -457,7 +454,7 @@ pub async fn await_outcome(
                     && let Some(reply) = completed::judge_change(&view, request, old, waited_ms)
                 {
                     let lost =
-                        failover_slots::report_lost_slots(ports, &view, &slots, leader).await; // PG-572
+                        failover_slots::report_lost_slots(ports, &view, &slots, leader).await;
                     let times = times.filter(|_| reply.status == 200);
                     return OperatorReply { times, ..reply.with_reasons(lost) };
                 }
@@ -488,7 +485,7 @@ pub async fn await_outcome(
         let again = Deadline(ports.clock.now().plus(pause_ms));
         wait_for_change(ports, &mut changes, taken_at.is_some(), again.earlier(by)).await;
     }
-    // The outcome is unknown when the time is up. (REST-362)
+    // The outcome is unknown when the time is up.
     let waited = by.0.since(started_at) / 1000;
     let explanation =
         format!("not known after {waited} seconds; the operation may still be in progress");
@@ -499,7 +496,7 @@ pub async fn await_outcome(
 }
 
 /// Returns the longest time in milliseconds for which a leader waits before its stop: before and after its checkpoint,
-/// and for slots. (REST-796)
+/// and for slots.
 pub fn longest_preparation_ms(settings: &ClusterSettings) -> u64 {
     2 * settings.catch_up_timeout_ms + failover_slots::WAIT_LIMIT_MS
 }
@@ -508,7 +505,8 @@ pub fn longest_preparation_ms(settings: &ClusterSettings) -> u64 {
 enum HandoverEnd {
     /// The next leader is not known to accept writes yet.
     Awaited,
-    /// The next leader accepts writes, or the answer waits no longer. The times are known if both leaders published them.
+    /// The next leader accepts writes, or the answer waits no longer. The times are known if both leaders published
+    /// them.
     Known(Option<HandoverTimes>),
 }
 
@@ -537,7 +535,7 @@ async fn failure_reasons(ports: &Ports, view: &ClusterView, request: &Failover) 
         find_candidate(ports, view, view.leader_name(), criteria, peers::probe_deadline(ports))
             .await;
     let shown = view.leader_member().and_then(|leader| leader.data.preparation.as_ref());
-    let refusal = shown.and_then(|it| it.refusal.clone()); // REST-795
+    let refusal = shown.and_then(|it| it.refusal.clone());
     let mut lines: Vec<String> = refusal.into_iter().chain(search.refusal_lines()).collect();
     if search.candidate.is_some() {
         lines.extend(failover_slots::report_missing_slots(ports, view, request).await);
@@ -567,7 +565,7 @@ async fn wait_for_change(
     }
 }
 
-/// Deletes the request if it is still the one that was read. (HA-070, row 7)
+/// Deletes the request if it is still the one that was read.
 pub async fn clear(ports: &Ports, view: &ClusterView, by: Deadline) -> Result<(), DcsError> {
     let Some(request) = &view.failover else { return Ok(()) };
     if request.value.is_empty() {
