@@ -117,7 +117,8 @@ pub fn is_plan_done(plan: &SlotPlan, pg: &Observation) -> bool {
         && !plan.copies_failover_slots
 }
 
-/// True if this physical slot keeps the WAL from this position on, and, if it is idle, not more.
+/// True if this physical slot keeps the WAL from this position on, and, if it is idle, not more. An idle slot that
+/// PostgreSQL 18 would soon invalidate is advanced to the position that it has, because that counts as a use.
 fn is_at_position(slot: &Slot, position: Option<Lsn>) -> bool {
     let keeps = slot.logical.is_none() && !slot.lost;
     let idle = position.is_some();
