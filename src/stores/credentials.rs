@@ -1,5 +1,5 @@
 //! Gives a running backend new credentials, at a reload and when their files change. This is the only place that looks
-//! for such a change, for all stores. (DCS-710, DCS-713, DCS-714)
+//! for such a change, for all stores.
 
 use hathi_config::DcsSection;
 use hathi_dcs::PendingCredentials;
@@ -209,7 +209,7 @@ mod tests {
         hathi_config::load(None, &environment, ALL_STORES).expect("a good file").0.dcs
     }
 
-    /// Proves DCS-713 and DCS-714: what reaches the backend, and when a failure is reported.
+    /// What reaches the backend, and when a failure is reported.
     #[tokio::test]
     async fn only_changed_and_usable_files_are_applied() {
         let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());

@@ -42,7 +42,7 @@ pub enum DcsFactoryError {
 }
 
 /// Creates the DCS client of an agent. With the embedded store, this starts the agent's member of the
-/// store. (CFG-006)
+/// store.
 ///
 /// Also returns the means to replace the client's credentials.
 ///
@@ -69,7 +69,6 @@ pub async fn open(
 
 /// Creates the DCS client of an operator's tool, which is no member of the cluster. Opening it and
 /// loading leaves nothing in the DCS, and with the embedded store no data directory is touched.
-/// (DCS-076, DCS-314)
 ///
 /// # Errors
 /// As for [`open`].
@@ -206,14 +205,14 @@ pub fn administer(
     without_raft((raft, scope))
 }
 
-/// Makes the data directory of the embedded store's first and only member, for this user and group. (DCS-347)
+/// Makes the data directory of the embedded store's first and only member, for this user and group.
 ///
 /// # Errors
 /// The directory exists, or cannot be made.
 pub fn prepare_first_member(dir: &Path, owner: Option<(u32, u32)>) -> std::io::Result<()> {
     #[cfg(feature = "raft")]
     return {
-        // That user can write above the directory, and must not lead root elsewhere. (PKG-101)
+        // That user can write above the directory, and must not lead root elsewhere.
         let user = owner.map(|(user, _)| hathi_process::owner::User::by_id(user));
         hathi_process::owner::act_as(user.as_ref(), || hathi_raft::prepare_first_member(dir))
     };
@@ -256,7 +255,7 @@ pub fn patroni_journal(section: &DcsSection) -> Option<PathBuf> {
     }
 }
 
-/// Returns the servers that DNS lists for this section now, as URLs; none without `srv`. (CFG-303)
+/// Returns the servers that DNS lists for this section now, as URLs; none without `srv`.
 ///
 /// # Errors
 /// One line: the name servers, the names asked for, and the answers.
@@ -299,8 +298,8 @@ mod tests {
         }
     }
 
-    /// Proves DCS-314: a tool with the section of a node reaches the agent's store beside that agent, and
-    /// touches no directory. Proves DCS-796: neither of them reads Citus groups.
+    /// A tool with the section of a node reaches the agent's store beside that agent, and touches no
+    /// directory. Neither of them reads Citus groups.
     #[tokio::test]
     async fn a_tool_opens_no_directory() {
         let dir = tempfile::tempdir().unwrap();

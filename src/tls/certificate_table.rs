@@ -103,7 +103,6 @@ fn judged(script: &str) -> [(Purpose, bool, Result<(), String>); 2] {
     })
 }
 
-/// Proves REST-494 for certificates that must be accepted.
 #[test]
 fn what_openssl_accepts_is_accepted() {
     for (what, script) in [
@@ -199,7 +198,7 @@ fn what_openssl_accepts_is_accepted() {
     }
 }
 
-/// Proves REST-494 for certificates that must be refused, each with its reason.
+/// Each refusal has its reason.
 #[test]
 fn what_is_wrong_is_refused() {
     for (what, script, says) in [
@@ -297,7 +296,7 @@ fn what_is_wrong_is_refused() {
     }
 }
 
-/// Proves REST-494 for each restriction at each place of a chain, sent along or in the file.
+/// The restricted certificate is sent along, or is in the file.
 #[test]
 fn a_restriction_counts_at_each_place() {
     let mut refused = 0;
@@ -326,7 +325,6 @@ fn a_restriction_counts_at_each_place() {
     assert_eq!(refused, 32 - 4 - 4);
 }
 
-/// Proves REST-494 for host names, with the verdicts of libpq.
 #[test]
 fn names_are_compared_as_by_libpq() {
     for (subject, names, accepted, refused) in [

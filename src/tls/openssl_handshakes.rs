@@ -99,7 +99,7 @@ fn make_certificates(script: &str) -> tempfile::TempDir {
     dir
 }
 
-/// Proves REST-494 for rare keys.
+/// Also with rare kinds of keys.
 #[tokio::test]
 async fn certificates_work_on_connections() {
     let versions = ["-tls1_2", "-tls1_3"];

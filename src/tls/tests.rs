@@ -82,7 +82,6 @@ fn the_key_is_found_among_other_blocks() {
     assert!(key.public_eq(&private_key(&dir.path().join("ec.pem"), None).expect("a key")));
 }
 
-/// Proves REST-494 for own files that cannot be used.
 #[test]
 fn a_faulty_file_is_named_with_the_reason() {
     for (script, says) in [

@@ -1,4 +1,4 @@
-//! The token and the certificates for Consul. (CFG-311, DCS-124)
+//! The token and the certificates for Consul.
 
 use hathi_dcs::sections::ConsulSection;
 use hathi_tls::{ClientFiles, TlsClient, Verify};

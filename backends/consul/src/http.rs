@@ -1,5 +1,4 @@
-//! Thin HTTP client: sends one request to one agent, or to several agents under one deadline. (DCS-038,
-//! DCS-041, DCS-070, DCS-122, DCS-301, DCS-302, DCS-306, chapter 4 of findings/crates.md)
+//! Thin HTTP client: sends one request to one agent, or to several agents under one deadline.
 
 use crate::credentials::Credentials;
 use bytes::Bytes;
@@ -213,7 +212,7 @@ impl Agents {
     }
 
     /// Like [`Agents::call`], for requests on which the leader lock depends, and which may run several times
-    /// at once: see [`hedged`]. Later calls begin with the agent that answered. (DCS-302)
+    /// at once: see [`hedged`]. Later calls begin with the agent that answered.
     pub async fn hedged(
         &self,
         by: Deadline,
@@ -325,7 +324,7 @@ impl Agents {
     }
 }
 
-/// Classifies an answer by status and text. (DCS-038 … DCS-041)
+/// Classifies an answer by status and text.
 fn classify_response(host: &str, response: ConsulResponse) -> Result<Attempt, DcsError> {
     let text =
         || String::from_utf8_lossy(&response.body).trim().chars().take(200).collect::<String>();
@@ -359,7 +358,6 @@ mod tests {
         assert_eq!(key_path("service/batman/members/é"), "/v1/kv/service/batman/members/%C3%A9");
     }
 
-    /// Proves DCS-038, DCS-039, DCS-040 and DCS-041 as far as an answer shows.
     #[test]
     fn answers_are_sorted_by_what_the_caller_can_do() {
         let ask = |status: u16, text: &'static str| {

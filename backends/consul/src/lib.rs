@@ -1,4 +1,4 @@
-//! Consul backend: Patroni's keys and values (sections 3 and 7 of docs/spec/dcs.md) over Consul's HTTP API.
+//! Consul backend: Patroni's keys and values over Consul's HTTP API.
 //!
 //! ```text
 //! agent

@@ -1,8 +1,8 @@
 //! The leader key. Each change is one transaction, and after a refusal the key is read before the answer is
-//! given. (DCS-025, DCS-113 … DCS-117, DCS-305)
+//! given.
 //!
 //! Patroni binds the key to a new session in two requests. Another member may win the lock between them,
-//! which Patroni would not notice (DCS-322). Here both are one step.
+//! which Patroni would not notice. Here both are one step.
 
 use crate::store::{ConsulStore, Entry};
 use crate::txn::{TxnOperation, TxnResult};

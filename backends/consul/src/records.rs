@@ -12,7 +12,7 @@ fn too_many_conflicts(name: &str) -> DcsError {
 }
 
 impl ConsulStore {
-    /// Writes this member's record, bound to its session. (DCS-118)
+    /// Writes this member's record, bound to its session.
     async fn write_member_record(&self, value: &str, by: Deadline) -> Result<(), DcsError> {
         let name = format!("members/{}", self.me);
         for _ in 0..2 {
@@ -47,7 +47,7 @@ impl ConsulStore {
 
 #[async_trait]
 impl Records for ConsulStore {
-    /// Writes the record if the expectation is met. The new version is the index of the write. (DCS-119)
+    /// Writes the record if the expectation is met. The new version is the index of the write.
     async fn set(
         &self,
         name: &str,
@@ -72,7 +72,7 @@ impl Records for ConsulStore {
                 Ok(version(index))
             }
             // The store has the wanted value, and an attempt of this call had no answer: that attempt wrote
-            // it, or another client that wanted the same value. (DCS-025)
+            // it, or another client that wanted the same value.
             TxnResult::Refused { was_retried: true } => match self.read_entry(name, by).await? {
                 Some(entry) if entry.value == value => {
                     self.record_unconfirmed_write(&entry);
@@ -93,10 +93,9 @@ impl Records for ConsulStore {
         result
     }
 
-    /// Takes part in the race for the right to bootstrap. All members write the same empty value, so a lost
-    /// answer could not be distinguished from a lost race. Therefore the key is first bound to this member's session,
-    /// which no other member has, and then released from it. A member that dies in between leaves nothing
-    /// behind. (DCS-006, DCS-025)
+    /// Takes part in the race for the right to bootstrap. All members write the same empty value, so a lost answer
+    /// could not be distinguished from a lost race. Therefore the key is first bound to this member's session, which
+    /// no other member has, and then released from it. A member that dies in between leaves nothing behind.
     async fn begin_bootstrap(&self, by: Deadline) -> Result<(), DcsError> {
         let name = "initialize";
         let key = self.key(name);
@@ -130,7 +129,7 @@ impl Records for ConsulStore {
     }
 
     /// Deletes the record if the expectation is met. Deleting an absent record is an error only if a version
-    /// is expected. (DCS-008, DCS-013)
+    /// is expected.
     async fn delete(&self, name: &str, expect: Expect, by: Deadline) -> Result<(), DcsError> {
         let key = self.key(name);
         let ops = match expect {
@@ -160,7 +159,7 @@ impl Records for ConsulStore {
         }
     }
 
-    /// Deletes all keys of the cluster. (DCS-017)
+    /// Deletes all keys of the cluster.
     async fn delete_all(&self, by: Deadline) -> Result<(), DcsError> {
         self.own_writes.forget_all();
         self.txn(by, &[TxnOperation::delete_tree(self.key(""))]).await.map(drop)

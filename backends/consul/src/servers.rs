@@ -1,4 +1,4 @@
-//! The servers of Consul as an agent sees them, for operators. The token needs `operator:read`. (DCS-341)
+//! The servers of Consul as an agent sees them, for operators. The token needs `operator:read`.
 
 use crate::http::{Agents, ConsulRequest};
 use hathi_dcs::{DcsError, Deadline, ServerStatus, StoreServer};

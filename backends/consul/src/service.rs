@@ -1,8 +1,8 @@
 //! Registers this member in Consul's catalogue: a service named after the cluster, with the role as a tag,
-//! and a health check of the agent's REST API. (DCS-123, CFG-314, CFG-315)
+//! and a health check of the agent's REST API.
 //!
 //! The catalogue is only for clients. No decision depends on it, and a failed registration is repeated with
-//! the next member record. Consul's agent may lose a registration, so it is read back now and then. (DCS-745)
+//! the next member record. Consul's agent may lose a registration, so it is read back now and then.
 
 use crate::http::{Agents, ConsulRequest, ConsulResponse};
 use crate::session::{Sessions, seconds};
@@ -22,7 +22,7 @@ const FAILURE_GRACE_MS: u64 = 20_000;
 const FAILURE_GRACE_ATTEMPTS: u32 = 3;
 /// The tags by which clients select a role.
 const ROLE_TAGS: [&str; 4] = ["primary", "master", "replica", "standby-leader"];
-/// Longest service name that still fits into a DNS label with Consul's additions. (DCS-123)
+/// Longest service name that still fits into a DNS label with Consul's additions.
 const MAX_NAME_LENGTH: usize = 230;
 
 /// This member's entry in the catalogue.
@@ -75,7 +75,7 @@ fn with_path(url: &str, path: &str) -> Option<String> {
 }
 
 /// True if the agent's service `found` leads clients where `wanted` does. Further tags are an operator's, which
-/// `EnableTagOverride` allows, unless they name a role. (DCS-745)
+/// `EnableTagOverride` allows, unless they name a role.
 fn is_registered(wanted: &Value, found: &Value) -> bool {
     let tags = |service: &Value| service["Tags"].as_array().cloned().unwrap_or_default();
     let (wanted_tags, found_tags) = (tags(wanted), tags(found));
@@ -233,7 +233,7 @@ impl Service {
         *failures = Some(Failures { first, last: now, count: count.saturating_add(1), why });
     }
 
-    /// Returns the last error, if every attempt has failed for long. (DCS-746)
+    /// Returns the last error, if every attempt has failed for long.
     pub(crate) fn lasting_failure(&self) -> Option<String> {
         let guard = self.failures.lock();
         let failures = guard.as_ref()?;
@@ -247,7 +247,7 @@ impl Service {
 mod tests {
     use super::*;
 
-    /// Proves DCS-745: which differences lead to another registration.
+    /// Which differences lead to another registration.
     #[test]
     fn only_an_operators_own_tags_may_differ() {
         let wanted = json!({"Name": "a", "Address": "h", "Port": 1, "Tags": ["db", "replica"]});
@@ -265,7 +265,7 @@ mod tests {
         assert!(!is_registered(&wanted, &Value::Null), "there is no such service");
     }
 
-    /// Proves DCS-746: failures are reported if they are both several and lasting, until a success.
+    /// Failures are reported if they are both several and lasting, until a success.
     #[test]
     fn only_lasting_failures_are_reported() {
         let service = Service::new("a", &MemberName::from("b"));
@@ -283,9 +283,8 @@ mod tests {
         }
     }
 
-    /// Proves DCS-123 as far as names and addresses go.
     #[test]
-    fn names_and_addresses() {
+    fn a_service_has_patronis_name_and_address() {
         assert_eq!(service_name("My.Cl_1 é"), "my-cl-1-u0233");
         assert_eq!(service_name(&"x".repeat(300)).len(), MAX_NAME_LENGTH);
         let expected = Some(("h".to_owned(), 5432));

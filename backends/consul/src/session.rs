@@ -1,5 +1,4 @@
-//! The single session of this process. It carries the leader key and this member's record. (DCS-110 …
-//! DCS-112, DCS-039, DCS-040)
+//! The single session of this process. It carries the leader key and this member's record.
 //!
 //! Consul ends a session between one and two of its TTLs after the last renewal. Every release until now
 //! takes exactly two, and a new leading server restarts that time. So this backend requests half of the
@@ -43,7 +42,7 @@ impl Sessions {
 
     /// True if a renewal counts that was answered at `now`, after the previous one was sent at `renewed_at`. A
     /// server that hung for a while finds at the same moment that the session has expired and that a renewal
-    /// is waiting. It may confirm the renewal and end the session all the same. (DCS-112)
+    /// is waiting. It may confirm the renewal and end the session all the same.
     fn is_renewal_in_time(&self, renewed_at: Millis, now: Millis) -> bool {
         now.since(renewed_at) < 2 * self.ttls().1
     }
@@ -115,7 +114,7 @@ impl Sessions {
 
     /// Adopts the limits that the server named. With a longer minimum, sessions outlive the agent's ttl,
     /// which costs time but no safety. With a shorter maximum, there is no lock until the agent requests a
-    /// shorter ttl. (DCS-040, DCS-313)
+    /// shorter ttl.
     fn adopt_limits(&self, text: &str, requested_ms: u64) -> Result<(), DcsError> {
         let (minimum_ms, maximum_ms) = limits_ms(text);
         if let Some(maximum_ms) = maximum_ms.filter(|most| *most < requested_ms) {
@@ -180,7 +179,6 @@ fn duration_ns(text: &str) -> Option<u64> {
 mod tests {
     use super::*;
 
-    /// Proves DCS-110 and DCS-040 as far as the texts go.
     #[test]
     fn durations_are_written_and_read() {
         assert_eq!(seconds(15_000), "15.0s");
@@ -195,7 +193,7 @@ mod tests {
         assert_eq!(limits_ms("no"), (10_000, None));
     }
 
-    /// Proves DCS-110: the session's ttl is half of the agent's.
+    /// The session's ttl is half of the agent's.
     #[test]
     fn a_session_lasts_half_of_the_ttl() {
         let sessions = Sessions::new("b-a".into(), Timing::default());
@@ -204,7 +202,7 @@ mod tests {
         assert_eq!(sessions.ttls(), (30, 20_000));
     }
 
-    /// Proves DCS-112: a renewal does not count if the session may have been ending already.
+    /// A renewal does not count if the session may have been ending already.
     #[test]
     fn a_late_renewal_does_not_count() {
         let sessions = Sessions::new("b-a".into(), Timing::default());

@@ -44,7 +44,7 @@ struct ListedKey {
     session: String,
 }
 
-/// Returns [`Scope::prefix_of`] without the leading slash that other stores have. (DCS-050)
+/// Returns [`Scope::prefix_of`] without the leading slash that other stores have.
 fn prefix_of(scope: &Scope, group: Option<CitusGroup>) -> String {
     scope.prefix_of(group).trim_start_matches('/').to_owned()
 }
@@ -155,7 +155,7 @@ impl KvStore for ConsulStore {
     type Lease = String;
     const KIND: &'static str = "consul";
 
-    /// Two sessions of at least ten seconds each, in seconds. (DCS-111)
+    /// Two sessions of at least ten seconds each, in seconds.
     const SHORTEST_TTL: u32 = 20;
 
     fn own_writes(&self) -> &OwnWrites<String> {
@@ -174,7 +174,7 @@ impl KvStore for ConsulStore {
         self.service.lasting_failure()
     }
 
-    /// Reads every key of the cluster, as agreed by a majority of the servers. (DCS-001, DCS-120)
+    /// Reads every key of the cluster, as agreed by a majority of the servers.
     async fn read(&self, by: Deadline) -> Result<ClusterView, DcsError> {
         let before = self.own_writes.write_mark();
         let (index, keys) = self.list(&self.prefix, &self.prefix, by).await?;

@@ -1,4 +1,4 @@
-//! Transactions: a list of conditions and writes that is carried out completely or not at all. (DCS-306)
+//! Transactions: a list of conditions and writes that is carried out completely or not at all.
 
 use crate::http::{ConsulRequest, ConsulResponse, is_session_error};
 use crate::store::ConsulStore;
@@ -149,7 +149,7 @@ fn parse_result(response: &ConsulResponse) -> Result<TxnResult, DcsError> {
         }
         409 => {
             for error in reply.errors.into_iter().flatten() {
-                // This proves nothing about the key, because the token has no right to read it. (DCS-041)
+                // This proves nothing about the key, because the token has no right to read it.
                 if error.what.contains("Permission denied") {
                     return Err(DcsError::Refused { store: "consul".into(), why: error.what });
                 }

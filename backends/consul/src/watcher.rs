@@ -1,5 +1,5 @@
 //! The single watch of this process: a blocking query over the cluster's keys, which updates the copy and
-//! wakes the HA loop. (DCS-121, DCS-304)
+//! wakes the HA loop.
 //!
 //! ```text
 //!  read all keys at index i ── query "when it is past i" ── answer: compare, copy, Change::…

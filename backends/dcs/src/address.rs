@@ -1,5 +1,5 @@
-//! Parses `host:port` as Patroni does: split at the last colon, IPv6 with or without brackets.
-//! (CFG-025) Also splits the URLs of members and of stores, which are not checked or decoded here.
+//! Parses `host:port` as Patroni does: split at the last colon, IPv6 with or without brackets. Also
+//! splits the URLs of members and of stores, which are not checked or decoded here.
 
 use std::fmt;
 
@@ -13,7 +13,7 @@ pub struct Address {
 }
 
 impl Address {
-    /// Parses `host:port`; the port may be missing if a default is given. (CFG-025)
+    /// Parses `host:port`; the port may be missing if a default is given.
     pub fn parse(text: &str, default_port: Option<u16>) -> Option<Self> {
         let (host, port) = split(text, default_port)?;
         let host = host.trim_start_matches('[').trim_end_matches(']');
@@ -21,7 +21,7 @@ impl Address {
     }
 
     /// True if the host means this machine wherever it is read, so that other members cannot use
-    /// it. (CFG-098)
+    /// it.
     pub fn is_loopback(&self) -> bool {
         matches!(self.host.as_str(), "127.0.0.1" | "0.0.0.0" | "*" | "::1" | "localhost")
     }
@@ -49,7 +49,7 @@ pub struct Listen {
 }
 
 impl Listen {
-    /// Parses `h1,h2:port`; an empty host is `*`. (CFG-025, CFG-097, CFG-160)
+    /// Parses `h1,h2:port`; an empty host is `*`.
     pub fn parse(text: &str, default_port: Option<u16>) -> Option<Self> {
         let (hosts, port) = split(text, default_port)?;
         let hosts: Vec<String> = hosts
@@ -60,7 +60,7 @@ impl Listen {
         hosts.iter().all(|host| is_host(host)).then_some(Self { hosts, port })
     }
 
-    /// The hosts as PostgreSQL's `listen_addresses` lists them: `h1,h2`. (PG-180)
+    /// The hosts as PostgreSQL's `listen_addresses` lists them: `h1,h2`.
     pub fn hosts_text(&self) -> String {
         self.hosts.join(",")
     }
@@ -121,9 +121,8 @@ pub fn url_host_port(url: &str) -> Option<(&str, Option<&str>)> {
 mod tests {
     use super::*;
 
-    /// Proves CFG-025.
     #[test]
-    fn addresses() {
+    fn an_address_is_split_at_its_last_colon() {
         for (text, default, expected) in [
             ("h:1", None, Some(("h", 1))),
             ("h", Some(5432), Some(("h", 5432))),
@@ -150,7 +149,6 @@ mod tests {
         assert_eq!(Address { host: "::1".into(), port: 1 }.to_string(), "[::1]:1");
     }
 
-    /// Proves CFG-025, CFG-097, CFG-160, REST-290 (the spellings).
     #[test]
     fn several_hosts_share_a_port() {
         for (text, hosts, port) in [

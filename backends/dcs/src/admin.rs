@@ -4,7 +4,7 @@ use crate::{ClusterView, DcsError, Deadline, StoreServer};
 use async_trait::async_trait;
 use serde::Serialize;
 
-/// One server, and its answer to the tool itself. (DCS-341)
+/// One server, and its answer to the tool itself.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct ServerStatus {
     /// What the store lists about it.
@@ -18,7 +18,7 @@ pub struct ServerStatus {
     pub log_index: Option<u64>,
     /// Why it does not take part, although it answers.
     pub obstacle: Option<String>,
-    /// The number of all revisions, if this server leads etcd, and has not compacted even the older half of them. (CTL-888)
+    /// The number of all revisions, if this server leads etcd, and has not compacted even the older half of them.
     #[serde(skip)]
     pub uncompacted_revisions: Option<u64>,
 }
@@ -34,7 +34,7 @@ impl ServerStatus {
 #[async_trait]
 pub trait EmbeddedStore: Send + Sync {
     /// Begins to remove the member with this name and address, if there is one. The store finishes that by itself; then
-    /// [`ClusterView::store`] no longer lists it. (DCS-343)
+    /// [`ClusterView::store`] no longer lists it.
     ///
     /// # Errors
     /// `NotRetriable`: the store refuses, and has changed nothing.
@@ -43,14 +43,14 @@ pub trait EmbeddedStore: Send + Sync {
     /// Reads what the first configured member has in its log, committed or not. That needs no majority.
     async fn load_own_copy(&self, by: Deadline) -> Result<ClusterView, DcsError>;
 
-    /// Makes the first configured member a store of one, with what [`Self::load_own_copy`] shows. (DCS-345)
+    /// Makes the first configured member a store of one, with what [`Self::load_own_copy`] shows.
     ///
     /// # Errors
     /// `NotRetriable`: that member is in touch with a majority.
     async fn recover(&self, by: Deadline) -> Result<(), DcsError>;
 
     /// Has the first configured member, a witness, use these passwords from now on, also after a restart. With none it
-    /// only tells that it could. (PKG-147)
+    /// only tells that it could.
     ///
     /// # Errors
     /// `NotRetriable`: that member is no witness, or cannot keep them.

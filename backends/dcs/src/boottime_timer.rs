@@ -103,7 +103,6 @@ mod tests {
     use super::*;
     use std::time::Duration;
 
-    /// Proves DCS-196.
     #[tokio::test]
     async fn a_timer_fires_at_its_time_also_when_moved() {
         let mut alarm = BoottimeTimer::new().expect("a timer");
@@ -124,7 +123,7 @@ mod tests {
         assert!(boottime() < far, "late");
     }
 
-    /// Proves DCS-196: a waiting task does not wake at the moment from which the timer was moved.
+    /// A waiting task does not wake at the moment from which the timer was moved.
     #[tokio::test]
     async fn a_moved_timer_fires_once_and_later() {
         let mut alarm = BoottimeTimer::new().expect("a timer");

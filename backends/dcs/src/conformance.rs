@@ -1,4 +1,4 @@
-//! The suite that every backend must pass, on its real store (section 14 of docs/spec/dcs.md).
+//! The suite that every backend must pass, on its real store.
 //!
 //! A backend provides a [`Harness`] with a [`Store`], on which each [`Fault`] can be inflicted.
 //! This module holds the list of tests and runs them. If a store cannot suffer a fault, the test
@@ -164,7 +164,7 @@ pub trait Store: Send + Sync {
     /// The number of members of the store itself.
     fn members(&self) -> usize;
 
-    /// Longest delay in milliseconds between the ttl and the end of a dead owner's key. (DCS-T2)
+    /// Longest delay in milliseconds between the ttl and the end of a dead owner's key.
     fn slack_ms(&self) -> u64;
 
     /// True if writing the bytes that a key already has makes a new version. If it does not, such a
@@ -432,26 +432,25 @@ pub fn soon() -> Deadline {
 
 /// The time limit of a wait for a fact, in milliseconds. The fact ends the wait, so this costs time only
 /// where a test fails.
-pub const PATIENCE_MS: u64 = 120_000;
+pub const WAIT_TIMEOUT_MS: u64 = 120_000;
 
-/// Repeats `check` until it returns a value, for at most [`PATIENCE_MS`]; then
+/// Repeats `check` until it returns a value, for at most [`WAIT_TIMEOUT_MS`]; then
 /// panics with `what`. A test that requires a fact by some moment has to compare moments itself.
 pub async fn until<T, F>(what: &str, mut check: impl FnMut() -> F) -> T
 where
     F: Future<Output = Option<T>>,
 {
-    let end = Deadline::in_ms(PATIENCE_MS);
+    let end = Deadline::in_ms(WAIT_TIMEOUT_MS);
     loop {
         if let Some(found) = check().await {
             return found;
         }
-        assert!(!end.left().is_zero(), "{what}: not within {PATIENCE_MS} ms");
+        assert!(!end.left().is_zero(), "{what}: not within {WAIT_TIMEOUT_MS} ms");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
 
 /// Panics unless the answer is `Unreachable`, the only right one while the store cannot be asked.
-/// (DCS-T4)
 pub fn assert_unreachable<T: std::fmt::Debug>(what: &str, answer: Result<T, DcsError>) {
     assert!(
         matches!(answer, Err(DcsError::Unreachable { .. })),

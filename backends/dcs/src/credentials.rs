@@ -1,4 +1,4 @@
-//! Replaces the credentials of a backend while it runs. (DCS-710)
+//! Replaces the credentials of a backend while it runs.
 //!
 //! There are two steps, so that a reload can apply its whole file or nothing: the first one reads the files and may
 //! fail, and the second one cannot fail. A backend never looks for changed files itself; `hathi-stores` does.

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 /// The answer of a DCS instead of success.
 ///
 /// `Unreachable` and `NotOwner` stay apart from the backend to the HA loop: only `NotOwner` is a
-/// statement about the leader lock. (HA-150, INV-31, section 2 of docs/spec/dcs.md)
+/// statement about the leader lock. (INV-31)
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum DcsError {
     /// The DCS answered that another member holds the leader lock. The caller must stop being
@@ -25,7 +25,7 @@ pub enum DcsError {
     },
 
     /// No usable answer within the deadline. The outcome of a write is unknown: load before relying
-    /// on it. Never treated as a lost lock. (DCS-024, DCS-034)
+    /// on it. Never treated as a lost lock.
     #[error("no answer from {store} within {tried_ms} ms: {why}")]
     Unreachable {
         /// The DCS, with the server's address if it is known.
@@ -37,7 +37,7 @@ pub enum DcsError {
     },
 
     /// The DCS refuses our credentials, or grants too few rights. For the leader lock this is the
-    /// same as `Unreachable`; the operator must act. (DCS-036)
+    /// same as `Unreachable`; the operator must act.
     #[error("{store} refuses us: {why}")]
     Refused {
         /// The DCS, with the server's address if it is known.
@@ -73,7 +73,7 @@ impl DcsError {
         Self::Conflict { key: key.into() }
     }
 
-    /// Makes the [`DcsError::NotRetriable`] of a DCS that has no Citus groups. (DCS-796)
+    /// Makes the [`DcsError::NotRetriable`] of a DCS that has no Citus groups.
     pub(crate) fn groups_unsupported(store: &str) -> Self {
         let why = "Citus groups are read only from etcd, Consul, ZooKeeper, Redis or Kubernetes";
         Self::NotRetriable { store: store.to_owned(), why: why.to_owned() }

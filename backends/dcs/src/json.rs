@@ -1,4 +1,4 @@
-//! JSON as Patroni writes it: compact, keys in the order given, non-ASCII escaped. (DCS-050)
+//! JSON as Patroni writes it: compact, keys in the order given, non-ASCII escaped.
 
 use serde::Serialize;
 use serde_json::ser::{Formatter, Serializer};
@@ -57,7 +57,6 @@ pub fn to_string_with<T: Serialize + ?Sized>(value: &T, formatter: impl Formatte
 mod tests {
     use super::*;
 
-    /// Proves DCS-050 (the JSON), CFG-022.
     #[test]
     fn json_is_compact_and_ascii() {
         let value = serde_json::json!({"b": 1, "a": "ä\u{1F418}\n", "c": [1, null]});

@@ -69,14 +69,14 @@ pub trait Records: Send + Sync + 'static {
 
     /// Takes part in the race for the bootstrap: writes `initialize` with the empty value, only if
     /// the key is absent. All contenders write the same bytes, so a lost answer must not be taken
-    /// for a lost race, nor a lost race for a lost answer. (DCS-006, DCS-025)
+    /// for a lost race, nor a lost race for a lost answer.
     ///
     /// # Errors
     /// `Conflict`: another member bootstraps.
     async fn begin_bootstrap(&self, by: Deadline) -> Result<(), DcsError>;
 
     /// Deletes the key if the expectation is met. Deleting an absent key is an error only if a
-    /// version was expected. (DCS-008, DCS-013)
+    /// version was expected.
     async fn delete(&self, name: &str, expect: Expect, by: Deadline) -> Result<(), DcsError>;
 
     /// See [`Dcs::delete_cluster`](crate::Dcs::delete_cluster).
@@ -111,7 +111,7 @@ pub trait KvStore: LeaderKey + Records {
     /// See [`Dcs::set_timing`](crate::Dcs::set_timing).
     fn apply_timing(&self, timing: Timing);
 
-    /// Reads every key of the cluster, as agreed by the majority of the DCS. (DCS-001)
+    /// Reads every key of the cluster, as agreed by the majority of the DCS.
     async fn read(&self, by: Deadline) -> Result<ClusterView, DcsError>;
 
     /// The place of the cluster; `None` if this DCS has no Citus groups.

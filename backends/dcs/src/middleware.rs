@@ -148,7 +148,7 @@ impl<A: DcsMiddleware> Dcs for WithMiddleware<A> {
     }
 
     async fn servers(&self, by: Deadline) -> Result<Vec<ServerStatus>, DcsError> {
-        // A token may lack the right for this, which is no failure of the store. (HA-902)
+        // A token may lack the right for this, which is no failure of the store.
         self.store.servers(by).await
     }
 

@@ -45,7 +45,7 @@ impl MemberName {
         self != other && self.slot_name() == other.slot_name()
     }
 
-    /// The name of the replication slot that every other member keeps for this one. (PG-260)
+    /// The name of the replication slot that every other member keeps for this one.
     ///
     /// Lower case; `-` and `.` become `_`; anything else outside `[a-z0-9_]` becomes `u` and its
     /// decimal code point padded to four digits; cut to 63 characters.
@@ -75,7 +75,7 @@ impl From<&str> for MemberName {
     }
 }
 
-/// The number of a Citus group. Each group is a cluster of its own within one scope. (DCS-062)
+/// The number of a Citus group. Each group is a cluster of its own within one scope.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct CitusGroup(pub u32);
@@ -100,7 +100,7 @@ impl FromStr for CitusGroup {
     type Err = String;
 
     /// Accepts only the spelling of [`fmt::Display`], so that a group has one place in the DCS. The limit is that of
-    /// `pg_dist_node.groupid`. (DCS-790)
+    /// `pg_dist_node.groupid`.
     fn from_str(text: &str) -> Result<Self, String> {
         let most = i32::MAX.unsigned_abs();
         match text.parse::<u32>() {
@@ -112,7 +112,7 @@ impl FromStr for CitusGroup {
     }
 }
 
-/// The place of a cluster in the DCS: `/<namespace>/<scope>/`, and below that its Citus group. (DCS-050)
+/// The place of a cluster in the DCS: `/<namespace>/<scope>/`, and below that its Citus group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Scope {
     /// Normalised: no slash at either end, doubled slashes collapsed; `service` by default.
@@ -143,7 +143,7 @@ impl Scope {
         &self.scope
     }
 
-    /// The prefix of every key of the cluster: `/service/batman/`, or `/service/batman/1/` in group 1. (DCS-050)
+    /// The prefix of every key of the cluster: `/service/batman/`, or `/service/batman/1/` in group 1.
     pub fn prefix(&self) -> String {
         self.prefix_of(self.group)
     }
@@ -218,13 +218,13 @@ impl fmt::Display for Timeline {
     }
 }
 
-/// PostgreSQL's system identifier, decimal, at least ten digits. (HA-007)
+/// PostgreSQL's system identifier, decimal, at least ten digits.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct SystemId(String);
 
 impl SystemId {
-    /// Parses an identifier; `None` if it is invalid: empty, short, not decimal. (HA-007)
+    /// Parses an identifier; `None` if it is invalid: empty, short, not decimal.
     pub fn parse(text: &str) -> Option<Self> {
         let valid = text.len() >= 10 && text.bytes().all(|b| b.is_ascii_digit());
         valid.then(|| Self(text.to_owned()))
@@ -252,7 +252,6 @@ pub struct Version(pub u64);
 mod tests {
     use super::*;
 
-    /// Proves PG-260.
     #[test]
     fn slot_names_are_patronis() {
         for (name, slot) in
@@ -273,7 +272,6 @@ mod tests {
         }
     }
 
-    /// Proves DCS-050 (the prefix).
     #[test]
     fn prefixes_collapse_slashes() {
         for (namespace, prefix) in [
@@ -286,7 +284,6 @@ mod tests {
         }
     }
 
-    /// Proves DCS-062.
     #[test]
     fn a_group_is_in_the_prefix_and_not_in_the_name() {
         let scope = Scope::new("service", "demo").with_group(Some(CitusGroup(1)));
@@ -296,7 +293,6 @@ mod tests {
         assert_eq!(scope.prefix_of(None), "/service/demo/");
     }
 
-    /// Proves DCS-790.
     #[test]
     fn a_group_has_one_spelling() {
         for number in [0, 1, 10, 2_147_483_647] {

@@ -1,9 +1,8 @@
 //! The records as the DCS stores them: what Patroni writes, and every older form that it reads.
 //!
-//! Reading never fails: other programs write to the DCS too, and garbage in one key must not hide
-//! the rest of the cluster (DCS-051 … DCS-058). Writing gives Patroni's bytes (section 3 of
-//! docs/spec/dcs.md). `derive(Deserialize)` alone is strict, and serves the recordings of cycles. A value from a DCS goes
-//! through `parse`.
+//! Reading never fails: other programs write to the DCS too, and garbage in one key must not hide the rest of the
+//! cluster. Writing gives Patroni's bytes. `derive(Deserialize)` alone is strict, and serves the recordings of cycles.
+//! A value from a DCS goes through `parse`.
 
 mod failover;
 mod failsafe;
@@ -47,7 +46,7 @@ pub enum Record<'a> {
     Initialize(&'a str),
     /// The dynamic configuration.
     Config(&'a Map<String, Value>),
-    /// The state of the cluster's operations, such as a restore. (DCS-730)
+    /// The state of the cluster's operations, such as a restore.
     Operation(&'a Map<String, Value>),
     /// An operator's request for another leader.
     Failover(&'a Failover),

@@ -17,7 +17,7 @@ impl Secret {
         Self { text: text.into(), file: None }
     }
 
-    /// Reads a file of a secret: its first line, without a byte order mark. Every such file is read here. (CFG-466)
+    /// Reads a file of a secret: its first line, without a byte order mark. Every such file is read here.
     ///
     /// # Errors
     /// The line is empty, as while the file is written. That must not be taken for an empty password, or for none.
@@ -30,7 +30,7 @@ impl Secret {
         line.ok_or_else(|| io::Error::other("the first line is empty; write the secret there"))
     }
 
-    /// Remembers the file for [`Self::read_again`]. (CFG-731)
+    /// Remembers the file for [`Self::read_again`].
     pub fn with_file(self, file: &Path) -> Self {
         Self { file: Some(file.to_owned()), ..self }
     }
@@ -70,7 +70,6 @@ impl fmt::Debug for Secret {
 mod tests {
     use super::*;
 
-    /// Proves CFG-466 (the forms of a file).
     #[test]
     fn a_file_is_read_as_editors_save_it() {
         let read = |bytes: &[u8]| Secret::from_file(Ok(bytes.to_vec())).map(|it| it.text);

@@ -1,7 +1,7 @@
 //! The settings of each store, as plain data: `hathi-config` fills them, and the backends take them.
 //!
-//! `cacert`, `cert` and `key` are PEM files. Without `cacert` the system's authorities are trusted. Without `key` the key
-//! is in the file of the certificate. (CFG-307)
+//! `cacert`, `cert` and `key` are PEM files. Without `cacert` the system's authorities are trusted. Without `key` the
+//! key is in the file of the certificate.
 
 #![allow(missing_docs, reason = "a field without a comment is the key of that name in the book")]
 
@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-/// The section `raft`: the embedded store. (CFG-340, CFG-341, DCS-191)
+/// The section `raft`: the embedded store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RaftSection {
     /// The address at which other nodes reach this one; it also identifies this node in the
@@ -24,16 +24,16 @@ pub struct RaftSection {
     pub data_dir: PathBuf,
     /// The password that all nodes share, with which a peer proves that it belongs to the cluster.
     pub password: Option<Secret>,
-    /// A password that is accepted too, while the nodes change to `password`. It may be the empty one. (DCS-332)
+    /// A password that is accepted too, while the nodes change to `password`. It may be the empty one.
     pub previous_password: Option<Secret>,
-    /// `initial_cluster_state` is `existing`. (DCS-347)
+    /// `initial_cluster_state` is `existing`.
     pub is_existing_store: bool,
     /// This and the next two: a certificate, which proves the same. `cacert` and `cert` come together.
     pub cacert: Option<PathBuf>,
     pub cert: Option<PathBuf>,
     pub key: Option<PathBuf>,
     /// This and the next three: the timing of the raft protocol in milliseconds (seconds in the file),
-    /// as far as given; the backend has defaults. (CFG-423)
+    /// as far as given; the backend has defaults.
     pub min_timeout_ms: Option<u64>,
     pub max_timeout_ms: Option<u64>,
     pub connection_timeout_ms: Option<u64>,
@@ -47,7 +47,7 @@ impl RaftSection {
     }
 }
 
-/// The section `etcd3` or `etcd`. (CFG-300 … CFG-307, DCS-081)
+/// The section `etcd3` or `etcd`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct EtcdSection {
     /// From the first of `proxy`, `url`, `hosts` and `host` that is given; empty only with `srv`.
@@ -57,9 +57,9 @@ pub struct EtcdSection {
     pub srv: Option<EtcdSrv>,
     /// The name servers to ask in place of those of /etc/resolv.conf. Only tests give any.
     pub name_servers: Vec<SocketAddr>,
-    /// Use only the given servers, not the member list of the etcd cluster. (CFG-304)
+    /// Use only the given servers, not the member list of the etcd cluster.
     pub use_proxies: bool,
-    /// `https` instead of `http`. (CFG-305)
+    /// `https` instead of `http`.
     pub https: bool,
     pub username: Option<String>,
     pub password: Option<Secret>,
@@ -83,7 +83,7 @@ impl EtcdSection {
     }
 }
 
-/// The DNS records that name the servers of etcd. (CFG-303)
+/// The DNS records that name the servers of etcd.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EtcdSrv {
     /// The domain; the records are below `_tcp.` of it.
@@ -92,19 +92,20 @@ pub struct EtcdSrv {
     pub suffix: Option<String>,
 }
 
-/// The section `consul`. (CFG-310 … CFG-313)
+/// The section `consul`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConsulSection {
     /// From `url`, `hosts` or `host`; never empty. The first is the local agent. The others are used when it does not
-    /// answer, because sessions belong to the whole cluster of servers. (DCS-306)
+    /// answer, because sessions belong to the whole cluster of servers.
     pub hosts: Vec<Address>,
     pub https: bool,
-    /// Sent as `X-Consul-Token`. (DCS-124)
+    /// Sent as `X-Consul-Token`.
     pub token: Option<Secret>,
     pub dc: Option<String>,
     /// For reads that need not be current. Reads for decisions are always `consistent`.
     pub consistency: ConsulConsistency,
-    /// The names of the health checks on which a session depends. (DCS-110)
+    /// The names of the health checks on which a session depends. The list is sent also if it is empty. Consul would
+    /// otherwise add `serfHealth`, and end the session within seconds when the local agent is unreachable.
     pub checks: Vec<String>,
     /// False: accept every certificate of the Consul agent.
     pub verify: bool,
@@ -133,7 +134,7 @@ impl Default for ConsulSection {
     }
 }
 
-/// The entry of this node in Consul's catalogue. (CFG-314, CFG-315)
+/// The entry of this node in Consul's catalogue.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConsulService {
     /// Sorted. The role is added to them.
@@ -143,7 +144,7 @@ pub struct ConsulService {
     pub check_tls_server_name: Option<String>,
 }
 
-/// The consistency of Consul's reads. (CFG-312)
+/// The consistency of Consul's reads.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ConsulConsistency {
     /// The leading server answers. A server that has just lost the leadership may still answer for a moment.
@@ -155,7 +156,7 @@ pub enum ConsulConsistency {
     Stale,
 }
 
-/// The section `zookeeper`. (CFG-320 … CFG-323)
+/// The section `zookeeper`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ZooKeeperSection {
     /// Never empty.
@@ -164,11 +165,11 @@ pub struct ZooKeeperSection {
     /// Pairs of scheme and credential, for example `digest` and `user:password`.
     pub auth_data: Vec<(String, Secret)>,
     /// The rights of each principal; empty: every client has all rights. A principal is an x509 subject unless it
-    /// begins with another `scheme:`. (CFG-424)
+    /// begins with another `scheme:`.
     pub set_acls: Vec<(String, Vec<ZooKeeperRight>)>,
 }
 
-/// The TLS options of ZooKeeper. (CFG-321)
+/// The TLS options of ZooKeeper.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ZooKeeperTlsSection {
     /// False: accept every certificate of the server. The name in the certificate is never checked, as in
@@ -180,7 +181,7 @@ pub struct ZooKeeperTlsSection {
     pub key_password: Option<Secret>,
 }
 
-/// A right in an access control list of ZooKeeper. (CFG-322)
+/// A right in an access control list of ZooKeeper.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ZooKeeperRight {
     Create,
@@ -191,7 +192,7 @@ pub enum ZooKeeperRight {
     All,
 }
 
-/// The section `redis`, which Patroni does not have. (CFG-410, DCS-200)
+/// The section `redis`, which Patroni does not have.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RedisSection {
     /// The servers, of which the first writable one is used; empty only with `sentinels`.
@@ -226,7 +227,7 @@ pub struct RedisTlsSection {
     pub key: Option<PathBuf>,
 }
 
-/// The section `kubernetes`. (CFG-330 … CFG-338)
+/// The section `kubernetes`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KubernetesSection {
     pub namespace: String,
@@ -235,23 +236,23 @@ pub struct KubernetesSection {
     /// The name of the label whose value is the scope.
     pub scope_label: String,
     pub roles: RoleLabels,
-    /// Further labels of a Pod while its data directory is being made. (DCS-154)
+    /// Further labels of a Pod while its data directory is being made.
     pub bootstrap_labels: BTreeMap<String, String>,
-    /// Use Endpoints instead of ConfigMaps. The leader's Endpoints then carry its address. (DCS-150, DCS-153)
+    /// Use Endpoints instead of ConfigMaps. The leader's Endpoints then carry its address.
     pub use_endpoints: bool,
     /// The address for the Endpoints; `None`: that of the Pod.
     pub pod_ip: Option<String>,
     /// Never empty.
     pub ports: Vec<KubernetesPort>,
-    /// Connect to the API servers themselves, not to the service in front of them. (DCS-178)
+    /// Connect to the API servers themselves, not to the service in front of them.
     pub bypass_api_service: bool,
-    /// HTTP codes to retry, besides 429 and all from 500 on. (DCS-179)
+    /// HTTP codes to retry, besides 429 and all from 500 on.
     pub retriable_http_codes: Vec<u16>,
     /// The authority that replaces the one of the service account.
     pub cacert: Option<PathBuf>,
     /// The context of the kubeconfig to use outside a Pod. `None`: `kind-kind` if it exists, else the current one.
     pub context: Option<String>,
-    /// The account to use in place of the Pod's own or the kubeconfig. Only tests give one. (DCS-177)
+    /// The account to use in place of the Pod's own or the kubeconfig. Only tests give one.
     pub account: Option<ServiceAccount>,
 }
 
@@ -283,7 +284,7 @@ pub struct ServiceAccount {
     pub cacert: PathBuf,
 }
 
-/// The label that shows a Pod's role, and its values. (CFG-332, CFG-333, DCS-154)
+/// The label that shows a Pod's role, and its values.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RoleLabels {
     pub label: String,
@@ -306,7 +307,7 @@ impl Default for RoleLabels {
     }
 }
 
-/// A port of the Endpoints. (CFG-335)
+/// A port of the Endpoints.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KubernetesPort {
     pub name: Option<String>,
@@ -324,7 +325,6 @@ impl Default for KubernetesPort {
 mod tests {
     use super::*;
 
-    /// Proves CFG-300, CFG-301 (the default port), CFG-305.
     #[test]
     fn endpoints_become_urls() {
         let hosts = ["a", "b:1", "[::1]", "[::1]:3", "a:2379"];

@@ -3,8 +3,8 @@
 
 use serde_json::Value;
 
-/// Returns whether a value of a request's body switches something on: a boolean, a number, or the
-/// text of one (`on`, `yes`, `1`). Absent, `null`, empty, `off`, `no`, `false` and 0 switch it off. (CFG-024)
+/// Returns whether a value of a request's body switches something on: a boolean, a number, or the text of one
+/// (`on`, `yes`, `1`). Absent, `null`, empty, `off`, `no`, `false` and 0 switch it off.
 pub fn is_on(value: Option<&Value>) -> bool {
     match value {
         None => false,
@@ -15,7 +15,7 @@ pub fn is_on(value: Option<&Value>) -> bool {
     }
 }
 
-/// True if Python would treat the value as true: `"false"` is true, `0` and `""` are not. (CFG-024)
+/// True if Python would treat the value as true: `"false"` is true, `0` and `""` are not.
 pub fn is_truthy(value: &Value) -> bool {
     match value {
         Value::Null => false,
@@ -32,7 +32,6 @@ mod tests {
     use super::*;
     use serde_json::json;
 
-    /// Proves CFG-024 (switches that are read from a document as it stands).
     #[test]
     fn values_that_count_as_true() {
         for (value, on) in [

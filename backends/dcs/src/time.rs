@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
 /// Milliseconds on the clock of one machine that also runs during suspend (`CLOCK_BOOTTIME`). Never
-/// wall-clock time, and never another machine's. In the simulator: virtual time. (HA-028, DCS-310)
+/// wall-clock time, and never another machine's. In the simulator: virtual time.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]

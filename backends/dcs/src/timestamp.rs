@@ -1,5 +1,5 @@
 //! Timestamps: parses those of PostgreSQL and of operators, and formats those of records and
-//! responses. (REST-005, REST-190)
+//! responses.
 
 use chrono::{DateTime, FixedOffset, NaiveDate, NaiveDateTime, Offset, Timelike};
 
@@ -30,7 +30,7 @@ pub fn read(text: &str) -> ParsedTimestamp {
 }
 
 /// Formats a timestamp as the status document shows it: `YYYY-MM-DD HH:MM:SS[.ffffff]±HH:MM`.
-/// Unreadable text is returned unchanged. (REST-005)
+/// Unreadable text is returned unchanged.
 pub fn format_for_status(text: &str) -> String {
     match read(text) {
         ParsedTimestamp::At(at) if at.nanosecond() / 1000 == 0 => {
@@ -137,7 +137,6 @@ mod tests {
         }
     }
 
-    /// Proves REST-005 (timestamps).
     #[test]
     fn shown_as_clients_know_it() {
         for (postgres, shown_as) in [
@@ -153,7 +152,6 @@ mod tests {
         assert_eq!(epoch("2026-11-23 20:35:41.444611+00"), Some((1_795_466_141, 444_611)));
     }
 
-    /// Proves REST-190 (rows 7 and 8: readable times, and times without a zone).
     #[test]
     fn a_moment_needs_a_zone() {
         for good in [

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 /// The timing of the HA loop, in whole seconds, as the dynamic configuration gives it and as
-/// [`Timing::within_patroni_limits`] corrected it. `/config` itself is never rewritten. (HA-021)
+/// [`Timing::within_patroni_limits`] corrected it. `/config` itself is never rewritten.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Timing {
     /// Lifetime of the leader lock without a renewal, in seconds.
@@ -23,18 +23,18 @@ impl Default for Timing {
 impl Timing {
     /// Patroni's minimum for `ttl`, in seconds: it raises a shorter one to this value.
     pub const PATRONIS_SHORTEST_TTL: u32 = 20;
-    /// The minimum for `ttl`, in seconds, in a cluster whose members all run hathi. (HA-324)
+    /// The minimum for `ttl`, in seconds, in a cluster whose members all run hathi.
     pub const SHORTEST_TTL: u32 = 3;
 
     /// The values in force for this configuration if some members may run Patroni. First each value
     /// is raised to its minimum; then `loop_wait` and `retry_timeout` are reduced until one cycle
-    /// and two full retries fit into the lease. (HA-021, CFG-037)
+    /// and two full retries fit into the lease.
     pub fn within_patroni_limits(self) -> Self {
         self.adjusted_for(Self::PATRONIS_SHORTEST_TTL)
     }
 
     /// As [`Timing::within_patroni_limits`], with another minimum for `ttl`, in seconds; at least
-    /// [`Timing::SHORTEST_TTL`] applies. (HA-324)
+    /// [`Timing::SHORTEST_TTL`] applies.
     pub fn adjusted_for(self, shortest: u32) -> Self {
         let ttl = self.ttl.max(shortest).max(Self::SHORTEST_TTL);
         let loop_wait = self.loop_wait.max(1);
@@ -68,7 +68,7 @@ impl Timing {
 mod tests {
     use super::*;
 
-    /// Proves HA-023: whatever is configured, one cycle and two full retries fit into the lease.
+    /// Whatever is configured, one cycle and two full retries fit into the lease.
     #[test]
     fn a_cycle_and_two_retries_always_fit() {
         for shortest in [3, 20] {
@@ -85,8 +85,7 @@ mod tests {
         }
     }
 
-    /// Proves HA-324 (the values) and DCS-312: the values that a cluster of hathi members uses for
-    /// a short ttl.
+    /// The values that a cluster of hathi members uses for a short ttl.
     #[test]
     fn a_short_lease_holds_a_cycle_and_two_retries() {
         for (shortest, wished, expected) in [
@@ -108,7 +107,6 @@ mod tests {
         }
     }
 
-    /// Proves HA-021, CFG-037, CFG-260, CFG-261, CFG-262.
     #[test]
     fn the_lease_holds_a_cycle_and_two_retries() {
         for ((ttl, loop_wait, retry_timeout), expected) in [

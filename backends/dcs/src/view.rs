@@ -33,12 +33,12 @@ pub struct Leader {
 pub struct Member {
     /// The last part of the member's key.
     pub name: MemberName,
-    /// The record; empty if unreadable. (DCS-051)
+    /// The record; empty if unreadable.
     pub data: MemberData,
 }
 
 /// The whole cluster as one read of the DCS returned it. If the DCS has no key of the cluster, the
-/// view is empty; that is no error. (DCS-001)
+/// view is empty; that is no error.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct ClusterView {
     /// `None`: the key is absent. Empty: a member is bootstrapping. Otherwise the system
@@ -47,14 +47,14 @@ pub struct ClusterView {
     /// The version of `initialize`. `None`: the key is absent, or this DCS keeps no version of its
     /// own for it.
     pub initialize_version: Option<Version>,
-    /// The dynamic configuration; `None` when absent or not an object. (DCS-053)
+    /// The dynamic configuration; `None` when absent or not an object.
     pub config: Option<Stored<Arc<Map<String, Value>>>>,
     /// The version of a `config` that exists and is neither empty nor an object. `config` is `None`
-    /// then, which does not mean that the cluster has no configuration. (DCS-053, CFG-494)
+    /// then, which does not mean that the cluster has no configuration.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unreadable_config: Option<Version>,
     /// The state of the cluster's operations, which this crate does not interpret; `None` when absent. A value that
-    /// is no object is read as an empty one, so that a compare-and-set can replace it. (DCS-730)
+    /// is no object is read as an empty one, so that a compare-and-set can replace it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub operation: Option<Stored<Map<String, Value>>>,
     /// The owner of the leader lock; `None` if the lock is free.
@@ -71,20 +71,20 @@ pub struct ClusterView {
     pub sync: Option<Stored<SyncState>>,
     /// The ended timelines.
     pub history: History,
-    /// `None` when absent or unreadable. (DCS-058)
+    /// `None` when absent or unreadable.
     pub failsafe: Option<Failsafe>,
-    /// The members of the embedded store; `None` with any other DCS. (DCS-340)
+    /// The members of the embedded store; `None` with any other DCS.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub store: Option<StoreRecord>,
-    /// The Pods of the cluster that have no record yet; `None` with any DCS but Kubernetes. (HA-391)
+    /// The Pods of the cluster that have no record yet; `None` with any DCS but Kubernetes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pending_pods: Option<Vec<MemberName>>,
 }
 
-/// The Citus groups of one scope, each as a cluster of its own. (DCS-021)
+/// The Citus groups of one scope, each as a cluster of its own.
 pub type GroupViews = BTreeMap<CitusGroup, ClusterView>;
 
-/// The clusters of one namespace, by name and Citus group. `None`: the store has told only the name. (DCS-798)
+/// The clusters of one namespace, by name and Citus group. `None`: the store has told only the name.
 pub type ClusterViews = BTreeMap<(String, Option<CitusGroup>), Option<ClusterView>>;
 
 impl ClusterView {
@@ -92,14 +92,14 @@ impl ClusterView {
     pub const PENDING_PODS_KEY: &str = "hathi/pending-pods";
 
     /// True if the member with this slot, which has no record, was removed on purpose. On Kubernetes a record lasts as
-    /// long as its Pod, and a Pod that fails or is deleted is made again. (HA-391)
+    /// long as its Pod, and a Pod that fails or is deleted is made again.
     pub fn is_removed(&self, slot: &str) -> bool {
         let has_slot = |name: &MemberName| name.slot_name() == slot;
         self.removed_members().iter().any(has_slot)
             || self.pending_pods.as_ref().is_some_and(|pods| !pods.iter().any(has_slot))
     }
 
-    /// The members that `hathi ctl dcs remove` has removed, with any store. (DCS-343, HA-710)
+    /// The members that `hathi ctl dcs remove` has removed, with any store.
     pub fn removed_members(&self) -> Vec<MemberName> {
         let has_record = |name: &MemberName| {
             self.members.iter().any(|member| member.name.slot_name() == name.slot_name())
@@ -108,7 +108,7 @@ impl ClusterView {
         self.store.iter().flat_map(|store| store.removed.clone()).chain(of_key).collect()
     }
 
-    /// The entry that removes the member of this name. (HA-710)
+    /// The entry that removes the member of this name.
     pub fn removal(&self, name: &MemberName) -> Option<Removal> {
         let mut removals = self.removals();
         removals
@@ -146,12 +146,12 @@ impl ClusterView {
     }
 
     /// The leader's own member record. `None` if the lock is free, or if its owner has no member
-    /// record. (DCS-052)
+    /// record.
     pub fn leader_member(&self) -> Option<&Member> {
         self.leader_name().and_then(|name| self.member(name))
     }
 
-    /// True if this standby neither streams from its upstream nor answers it, although its record lasts. (HA-901)
+    /// True if this standby neither streams from its upstream nor answers it, although its record lasts.
     pub fn is_silent(&self, name: &MemberName) -> bool {
         let tag = self.member(name).and_then(|member| member.data.replicatefrom());
         let upstreams = [self.leader_member(), tag.and_then(|from| self.member(&from))];
@@ -159,7 +159,7 @@ impl ClusterView {
             && upstreams.into_iter().flatten().any(|it| it.data.silent_members.contains(name))
     }
 
-    /// True if the embedded store or its upstream knows that this member is gone. No tool has another opinion. (CTL-722, HA-901)
+    /// True if the embedded store or its upstream knows that this member is gone. No tool has another opinion.
     pub fn is_gone(&self, name: &MemberName) -> bool {
         self.store.as_ref().is_some_and(|store| store.is_lost(name)) || self.is_silent(name)
     }
@@ -169,17 +169,17 @@ impl ClusterView {
         self.leader.is_none()
     }
 
-    /// The cluster's system identifier, if `initialize` holds a valid one. (HA-007)
+    /// The cluster's system identifier, if `initialize` holds a valid one.
     pub fn system_id(&self) -> Option<SystemId> {
         self.initialize.as_deref().and_then(SystemId::parse)
     }
 
-    /// True if a member is bootstrapping, or died while it did. (HA-033)
+    /// True if a member is bootstrapping, or died while it did.
     pub fn is_bootstrapping(&self) -> bool {
         self.initialize.as_deref() == Some("")
     }
 
-    /// The pending request of an operator, if there is one. (DCS-055)
+    /// The pending request of an operator, if there is one.
     pub fn pending_failover(&self) -> Option<&Stored<Failover>> {
         self.failover.as_ref().filter(|stored| !stored.value.is_empty())
     }
@@ -194,7 +194,7 @@ pub struct ViewBuilder {
 
 impl ViewBuilder {
     /// Adds one key. `key` is the part after the cluster's prefix: `leader`, `members/pg1`. Unknown
-    /// and deeper keys are ignored. (DCS-059)
+    /// and deeper keys are ignored.
     pub fn put(&mut self, key: &str, value: &str, version: Version) -> &mut Self {
         let view = &mut self.view;
         match key {
@@ -251,7 +251,7 @@ impl ViewBuilder {
             self.view.status.optime = optime;
         }
         let mut members = std::mem::take(&mut self.view.members);
-        // A record outlasts its agent by up to a ttl. Patroni ignores a removal, so its record stays visible. (HA-710)
+        // A record outlasts its agent by up to a ttl. Patroni ignores a removal, so its record stays visible.
         members.retain(|it| it.data.agent.is_none() || self.view.removal(&it.name).is_none());
         members.sort_by(|a, b| a.name.cmp(&b.name));
         self.view.members = members;
@@ -260,7 +260,7 @@ impl ViewBuilder {
 }
 
 /// The text of a record that this process has parsed last, and the result. These records change seldom, and may have
-/// thousands of rows, which the views then share. (DCS-797)
+/// thousands of rows, which the views then share.
 struct LastParsed<T>(Mutex<Option<(String, T)>>);
 
 static LAST_CONFIG: LastParsed<Option<Arc<Map<String, Value>>>> = LastParsed(Mutex::new(None));
@@ -274,7 +274,7 @@ impl<T: Clone> LastParsed<T> {
     }
 }
 
-/// Parses the dynamic configuration from `config`; `None` for anything but an object. (DCS-053)
+/// Parses the dynamic configuration from `config`; `None` for anything but an object.
 fn parse_config(text: &str) -> Option<Arc<Map<String, Value>>> {
     match serde_json::from_str(text) {
         Ok(Value::Object(map)) => Some(map.into()),
@@ -286,7 +286,6 @@ fn parse_config(text: &str) -> Option<Arc<Map<String, Value>>> {
 mod tests {
     use super::*;
 
-    /// Proves DCS-001 (the empty view), DCS-052, DCS-053, DCS-059.
     #[test]
     fn a_view_is_built_from_flat_keys() {
         assert_eq!(ViewBuilder::default().build(), ClusterView::default());
@@ -312,7 +311,7 @@ mod tests {
         assert!(view.is_bootstrapping());
     }
 
-    /// Proves DCS-053: an unreadable configuration differs from an absent one.
+    /// An unreadable configuration differs from an absent one.
     #[test]
     fn a_configuration_is_there_absent_or_unreadable() {
         for (value, is_there, unreadable) in [
@@ -333,7 +332,7 @@ mod tests {
         }
     }
 
-    /// Proves DCS-730: every value has a version, and only an object has content.
+    /// Every value has a version, and only an object has content.
     #[test]
     fn an_unreadable_operation_keeps_its_version() {
         for (value, keys) in
@@ -353,7 +352,6 @@ mod tests {
         assert_eq!(builder.build().status.optime, Lsn(5));
     }
 
-    /// Proves DCS-797.
     #[test]
     fn a_record_is_parsed_again_only_after_a_change() {
         let last = LastParsed(Mutex::new(None));

@@ -1,5 +1,4 @@
-//! Sends one request to as many servers as it takes, under one deadline. (DCS-030 … DCS-036, DCS-070,
-//! DCS-072, DCS-301, DCS-302)
+//! Sends one request to as many servers as it takes, under one deadline.
 
 use crate::endpoints::{ConnectError, Endpoint, EndpointClient, Endpoints, with_dns_error};
 use crate::error::{ErrorKind, classify, describe_error, never_sent};
@@ -15,7 +14,7 @@ use std::time::Duration;
 use tokio::time::error::Elapsed;
 use tokio::time::timeout;
 
-/// An answer. `was_retried`: the store may have applied an earlier attempt of the same call. (DCS-025)
+/// An answer. `was_retried`: the store may have applied an earlier attempt of the same call.
 pub(crate) struct EtcdResponse<T> {
     pub value: T,
     pub was_retried: bool,
@@ -24,12 +23,12 @@ pub(crate) struct EtcdResponse<T> {
 /// Reason why a call has no answer.
 #[derive(Debug)]
 pub(crate) enum CallError {
-    /// The server answered that the lease does not exist. (DCS-035)
+    /// The server answered that the lease does not exist.
     LeaseGone,
     Failed(DcsError),
 }
 
-/// Access to an answer's header, which has the cluster's ID and its term. (DCS-078)
+/// Access to an answer's header, which has the cluster's ID and its term.
 pub(crate) trait HasHeader {
     fn header(&self) -> Option<&ResponseHeader>;
 }
@@ -160,7 +159,7 @@ impl Endpoints {
                         // All users of this connection get the new token.
                         Some(connected) if connected.logged_in && logins == 1 => {
                             match timeout(by.left(), connected.client.refresh_token()).await {
-                                // A connection keeps its first login. A new one has that in force. (DCS-711)
+                                // A connection keeps its first login. A new one has that in force.
                                 Ok(Err(error)) if classify(&error) == ErrorKind::Refused => {
                                     endpoint.drop_connection();
                                 }
@@ -211,7 +210,7 @@ impl Endpoints {
     }
 
     /// Like [`Endpoints::call`], for requests on which the leader lock depends: see [`hedged`]. Later calls
-    /// begin with the endpoint that answered. (DCS-302)
+    /// begin with the endpoint that answered.
     pub async fn hedged<T, A, F>(
         self: &Arc<Self>,
         by: Deadline,
@@ -334,7 +333,7 @@ impl Endpoints {
 }
 
 /// Time limit of one attempt: a third of the budget with one endpoint, a quarter with two, and an equal share
-/// for each of more; at least a second. (DCS-072)
+/// for each of more; at least a second.
 fn attempt_time(budget: Duration, endpoints: usize) -> Duration {
     let attempts: u32 = match endpoints {
         0 | 1 => 3,
@@ -357,7 +356,6 @@ fn refused(endpoint: &Endpoint, why: String) -> CallError {
 mod tests {
     use super::*;
 
-    /// Proves DCS-072.
     #[test]
     fn the_time_is_shared_among_endpoints() {
         let ten = Duration::from_secs(10);

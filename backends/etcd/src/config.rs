@@ -7,7 +7,7 @@ use std::time::Duration;
 
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval between pings. Only a watch waits on an idle connection. etcd treats pings more frequent than one
-/// in 5 s as abuse and closes the connection. (DCS-074)
+/// in 5 s as abuse and closes the connection.
 pub(crate) const PING_INTERVAL: Duration = Duration::from_secs(6);
 pub(crate) const PING_TIMEOUT: Duration = Duration::from_secs(3);
 

@@ -1,4 +1,4 @@
-//! Remembers the addresses of the servers' names, for the time when no name server answers. (DCS-075)
+//! Remembers the addresses of the servers' names, for the time when no name server answers.
 //!
 //! The system resolves names at every connection, and all addresses are tried. But when another server has to
 //! be used, the connection should not depend on a name server as well. For that case this cache keeps the
@@ -101,8 +101,7 @@ mod tests {
         .boxed()
     }
 
-    /// Proves DCS-075: the addresses of a name are kept for when no name server answers, and are used in
-    /// turn.
+    /// The addresses of a name are kept for when no name server answers, and are used in turn.
     #[tokio::test]
     async fn a_name_is_remembered() {
         let names = DnsCache::with_lookup(asked);

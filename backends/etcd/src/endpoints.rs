@@ -1,10 +1,9 @@
 //! Selects the etcd server for each request.
 //!
 //! There is one client per endpoint, and the current endpoint stays in use while it answers. The client
-//! library's own balancing never removes a dead member (section 3 of findings/crates.md). A call tries the
-//! current endpoint for its share of the time left, and then moves on to the next one. Everything that a call
-//! does (connecting, logging in, waiting, trying again) counts against the one deadline of that call
-//! ([`crate::call`]).
+//! library's own balancing never removes a dead member. A call tries the current endpoint for its share of
+//! the time left, and then moves on to the next one. Everything that a call does (connecting, logging in,
+//! waiting, trying again) counts against the one deadline of that call ([`crate::call`]).
 
 mod discovery;
 
@@ -136,11 +135,11 @@ struct EndpointsState {
     current: usize,
     /// The URLs with which the list began. They always stay in it.
     base: Vec<String>,
-    /// Number of times that the current endpoint was given up since a server answered. (DCS-073)
+    /// Number of times that the current endpoint was given up since a server answered.
     failures_in_a_row: usize,
     /// The error of DNS, if it named no server when it was asked last.
     dns_error: Option<String>,
-    /// The cluster's ID, and the highest term that was seen in it. (DCS-078)
+    /// The cluster's ID, and the highest term that was seen in it.
     cluster: Option<(u64, u64)>,
     /// Time of the last read of the list of members. `None`: read it again at the next successful call.
     discovered: Option<Millis>,
@@ -155,7 +154,7 @@ pub(crate) struct Endpoints {
     spread: usize,
     /// Held by the one call that asks DNS for the servers. Other calls wait for it.
     dns_lock: tokio::sync::Mutex<()>,
-    /// Shortest time between two reads of the list of members, milliseconds. (DCS-081)
+    /// Shortest time between two reads of the list of members, milliseconds.
     discover_every_ms: u64,
     state: Mutex<EndpointsState>,
     /// Counts the changes of the current endpoint, so that the watch can follow.
@@ -258,7 +257,7 @@ impl Endpoints {
         }
     }
 
-    /// True if this answer is from a server that missed an election. Its data must not be used. (DCS-078)
+    /// True if this answer is from a server that missed an election. Its data must not be used.
     pub fn is_stale(&self, header: Option<&ResponseHeader>) -> bool {
         let mut state = self.state.lock();
         let stale = header.is_some_and(|header| {
@@ -273,7 +272,7 @@ impl Endpoints {
         stale
     }
 
-    /// Notes that a server has answered, so that DNS need not be asked. (DCS-073)
+    /// Notes that a server has answered, so that DNS need not be asked.
     pub fn record_answer(&self) {
         self.state.lock().failures_in_a_row = 0;
     }
@@ -391,7 +390,7 @@ pub(crate) struct HttpClient {
     pub client: hyper_util::client::legacy::Client<HttpsConnector, String>,
     /// `host:port` as the URL has it.
     pub authority: String,
-    /// The same, or the last known address while the name cannot be resolved. (DCS-075)
+    /// The same, or the last known address while the name cannot be resolved.
     pub address: String,
 }
 
@@ -405,8 +404,7 @@ mod tests {
     /// Port to which the only name leads; 0: no name server answers.
     static PORT: AtomicU16 = AtomicU16::new(0);
 
-    /// Proves DCS-075 on a real server: while no name server answers, a new connection uses the last known
-    /// address of the name.
+    /// While no name server answers, a new connection uses the last known address of the name.
     #[tokio::test]
     #[ignore = "needs etcd; scripts/test runs it"]
     async fn an_unreachable_name_server_costs_no_endpoint() {
@@ -441,7 +439,7 @@ mod tests {
         assert!(read(30_000).await.is_ok(), "where it led before");
     }
 
-    /// Proves DCS-081 (the configured list stays), and that the current endpoint stays in use.
+    /// The configured servers stay in the list, too.
     #[test]
     fn a_new_list_keeps_the_endpoint_in_use() {
         let config = EtcdSection { hosts: addresses(["a:1", "b:1"]), ..EtcdSection::default() };

@@ -1,4 +1,4 @@
-//! Classifies the client library's errors by what a call does about them. (section 2 of docs/spec/dcs.md)
+//! Classifies the client library's errors by what a call does about them.
 
 use etcd_client::Error;
 use std::error::Error as _;
@@ -7,21 +7,22 @@ use tonic::Code;
 /// Kind of an error, by what a call does about it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum ErrorKind {
-    /// Send the request to another endpoint. (DCS-030, DCS-031, DCS-032)
+    /// Send the request to another endpoint.
     OtherEndpoint,
-    /// Send the request to the same endpoint again, later. (DCS-033)
+    /// Send the request to the same endpoint again, later.
     Later,
-    /// Log in again, and send the request again. (DCS-036)
+    /// Log in again, and send the request again.
     Login,
     /// Authentication is off on the server: connect without a login, and send the request again.
     NoLogin,
-    /// The lease does not exist (any more). (DCS-035)
+    /// The lease does not exist (any more).
     LeaseGone,
-    /// Wrong name or password. (DCS-036)
+    /// Wrong name or password.
     Refused,
-    /// Trying again will not help soon. The error proves nothing about the lock. (DCS-034)
+    /// Trying again will not help soon. The error proves nothing about the lock.
     Permanent,
-    /// The database is over its quota: writes fail until an operator clears the alarm. (HA-389)
+    /// The database is over its quota: writes fail until an operator clears the alarm. Keepalives and deletions
+    /// still work, so the lock survives as long as its lease does.
     NoSpace,
     /// The request itself is wrong.
     Wrong,
@@ -106,8 +107,7 @@ pub(crate) fn never_sent(text: &str) -> bool {
 mod tests {
     use super::*;
 
-    /// Proves DCS-031, DCS-032, DCS-033, DCS-034, DCS-035 and DCS-036: no error of etcd becomes a statement
-    /// about the lock.
+    /// No error of etcd becomes a statement about the lock.
     #[test]
     fn each_status_has_one_answer() {
         for (status, text, expected) in [

@@ -1,4 +1,7 @@
-//! The single lease of this process. It carries the leader key and this member's record. (DCS-082)
+//! The single lease of this process. It carries the leader key and this member's record.
+//!
+//! A second lease for the leader key would double the requests of an idle leader. It would only protect from a lease
+//! that is revoked by hand, which the next renewal repairs. Each election of etcd restarts all leases in full.
 
 use crate::call::{CallError, KeepAliveResponse};
 use crate::store::EtcdStore;
@@ -29,7 +32,7 @@ impl EtcdStore {
         self.grant_lease(by).await
     }
 
-    /// Returns a lease that exists, renewing it at most once per loop_wait. (DCS-082)
+    /// Returns a lease that exists, renewing it at most once per loop_wait.
     pub(crate) async fn lease_for_member(&self, by: Deadline) -> Result<i64, DcsError> {
         match self.lease.recently_renewed() {
             Some(id) => Ok(id),
@@ -65,7 +68,7 @@ impl EtcdStore {
 
 /// Returns a warning if leases are longer than requested. etcd has a minimum of one and a half election
 /// timeouts, which also applies to existing leases after a restart. It never grants a lease that is shorter
-/// than requested. (DCS-082)
+/// than requested.
 fn long_lease_warning(ttl: u32, granted: i64) -> Option<String> {
     (granted > i64::from(ttl)).then(|| {
         format!(
@@ -79,7 +82,6 @@ fn long_lease_warning(ttl: u32, granted: i64) -> Option<String> {
 mod tests {
     use super::*;
 
-    /// Proves DCS-082 (a longer lease is reported).
     #[test]
     fn a_longer_lease_is_reported() {
         assert_eq!(long_lease_warning(20, 20), None);

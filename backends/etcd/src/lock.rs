@@ -1,6 +1,5 @@
 //! The leader key. Each transaction also reads the key if its condition is not met. So one answer contains
 //! both the attempt and the check after it: a call that is sent twice recognizes its own first success.
-//! (DCS-025, DCS-085, DCS-086, DCS-087, DCS-305)
 
 use crate::call::{CallError, EtcdResponse};
 use crate::store::{EtcdStore, text};
@@ -60,7 +59,6 @@ impl EtcdStore {
 
     /// Checks that this member owns the key, on this lease. Writes nothing: this request is sent at every
     /// renewal, and may arrive late, after this member released the key or bound it to a later lease.
-    /// (DCS-027, HA-326)
     fn check_binding_txn(&self, lease: i64) -> Txn {
         let bound = Compare::lease(self.key(LEADER_KEY), CompareOp::Equal, lease);
         Txn::new()
@@ -81,7 +79,7 @@ impl EtcdStore {
     }
 
     /// Runs a transaction that binds the leader key to this member's lease. A lease that vanished meanwhile
-    /// is replaced once. (DCS-035)
+    /// is replaced once.
     async fn bind_leader(
         &self,
         by: Deadline,
@@ -249,8 +247,8 @@ mod tests {
         open(config, Scope::new("service", "batman"), MemberName::from(me), timing)
     }
 
-    /// Proves DCS-003 and HA-326: the request of a renewal does not bring back a released key, however late
-    /// it arrives. A new renewal does, if no other member took the key.
+    /// The request of a renewal does not bring back a released key, however late it arrives. A new renewal
+    /// does, if no other member took the key.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     #[ignore = "needs etcd; scripts/test runs it"]
     async fn a_late_renewal_creates_nothing() {

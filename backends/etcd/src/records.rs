@@ -36,7 +36,7 @@ impl EtcdStore {
     }
 
     /// Converts an expectation into conditions of a transaction. An absent key has modification revision 0,
-    /// so a version is only compared on a key that exists. (DCS-088, INV-25)
+    /// so a version is only compared on a key that exists. (INV-25)
     pub(crate) fn compare(&self, name: &str, expect: Expect) -> Result<Vec<Compare>, DcsError> {
         let key = self.key(name);
         Ok(match expect {
@@ -55,7 +55,7 @@ impl EtcdStore {
 
 #[async_trait]
 impl Records for EtcdStore {
-    /// Writes the record if the expectation is met. The new version is the revision of the write. (DCS-088)
+    /// Writes the record if the expectation is met. The new version is the revision of the write.
     async fn set(
         &self,
         name: &str,
@@ -76,7 +76,7 @@ impl Records for EtcdStore {
         }
         match key_read_by(&response.value) {
             // The store has the wanted value, and an attempt of this call had no answer: that attempt wrote
-            // it, or another client that wanted the same value. (DCS-025)
+            // it, or another client that wanted the same value.
             Some(kv) if response.was_retried && kv.value() == value.as_bytes() => {
                 self.record_unconfirmed_write(&kv);
                 Ok(version(kv.mod_revision()))
@@ -85,7 +85,7 @@ impl Records for EtcdStore {
         }
     }
 
-    /// Writes this member's record, bound to its lease. (DCS-090)
+    /// Writes this member's record, bound to its lease.
     async fn set_member(&self, value: String, by: Deadline) -> Result<(), DcsError> {
         let name = format!("members/{}", self.me);
         let mut lease = self.lease_for_member(by).await?;
@@ -123,10 +123,9 @@ impl Records for EtcdStore {
         Err(DcsError::unreachable("etcd", 0, "the lease was lost twice"))
     }
 
-    /// Takes part in the race for the right to bootstrap. All members write the same empty value, so a lost
-    /// answer could not be distinguished from a lost race. Therefore the key is first written on this member's lease,
-    /// which no other member has, and then again without a lease. A member that dies in between leaves
-    /// nothing behind. (DCS-006, DCS-025)
+    /// Takes part in the race for the right to bootstrap. All members write the same empty value, so a lost answer
+    /// could not be distinguished from a lost race. Therefore the key is first written on this member's lease, which
+    /// no other member has, and then again without a lease. A member that dies in between leaves nothing behind.
     async fn begin_bootstrap(&self, by: Deadline) -> Result<(), DcsError> {
         let name = "initialize";
         let lease = self.renew_or_grant_lease(by).await?;
@@ -160,7 +159,7 @@ impl Records for EtcdStore {
     }
 
     /// Deletes the record if the expectation is met. Deleting an absent record is an error only if a version
-    /// is expected. (DCS-008, DCS-013)
+    /// is expected.
     async fn delete(&self, name: &str, expect: Expect, by: Deadline) -> Result<(), DcsError> {
         let txn = Txn::new()
             .when(self.compare(name, expect)?)
@@ -180,7 +179,7 @@ impl Records for EtcdStore {
         if response.value.succeeded() { Ok(()) } else { Err(DcsError::conflict(name)) }
     }
 
-    /// Deletes all keys of the cluster. (DCS-017)
+    /// Deletes all keys of the cluster.
     async fn delete_all(&self, by: Deadline) -> Result<(), DcsError> {
         let prefix = self.key("");
         self.own_writes.forget_all();
@@ -213,7 +212,7 @@ impl KvStore for EtcdStore {
         self.lease.set_timing(timing);
     }
 
-    /// Reads every key of the cluster, as agreed by the majority. (DCS-001)
+    /// Reads every key of the cluster, as agreed by the majority.
     async fn read(&self, by: Deadline) -> Result<ClusterView, DcsError> {
         let before = self.own_writes.write_mark();
         let response = self.read_prefix(self.key(""), by).await?;

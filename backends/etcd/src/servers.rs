@@ -1,4 +1,4 @@
-//! The servers of etcd and their state, for operators. (DCS-341)
+//! The servers of etcd and their state, for operators.
 
 use crate::endpoints::{Endpoint, Endpoints};
 use futures::future::{join_all, select_ok};

@@ -25,7 +25,7 @@ pub struct EtcdStore {
     pub(crate) own_writes: OwnWrites<i64>,
 }
 
-/// Converts bytes of the store to text. Invalid UTF-8 is unusable anyway, and is read as such. (DCS-050)
+/// Converts bytes of the store to text. Invalid UTF-8 is unusable anyway, and is read as such.
 pub(crate) fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }

@@ -1,5 +1,5 @@
 //! TLS to one endpoint. The client library's own TLS takes PEM files and has its own rules of trust. This
-//! module applies the same rules as all other connections of the agent. (CFG-307, REST-494)
+//! module applies the same rules as all other connections of the agent.
 
 use crate::config::{CONNECT_TIMEOUT, PING_INTERVAL, PING_TIMEOUT, files};
 use etcd_client::Channel;

@@ -1,4 +1,4 @@
-//! The single watch of this process: updates the copy and wakes the HA loop. (DCS-084, DCS-093, DCS-304)
+//! The single watch of this process: updates the copy and wakes the HA loop.
 //!
 //! ```text
 //!  read all keys at revision r ── watch from r+1 ── created: the copy is usable, Change::Everything

@@ -1,4 +1,4 @@
-//! Address of the API server, and credentials for it: a service account's files, or a kubeconfig. (DCS-177)
+//! Address of the API server, and credentials for it: a service account's files, or a kubeconfig.
 
 use futures::FutureExt;
 use hathi_dcs::sections::{KubernetesSection, ServiceAccount};
@@ -203,7 +203,6 @@ pub(crate) fn server_name(config: &Config) -> Option<String> {
 mod tests {
     use super::*;
 
-    /// Proves DCS-177 (what is missing is named).
     #[test]
     fn a_missing_file_is_named() {
         let dir = tempfile::tempdir().expect("a directory");

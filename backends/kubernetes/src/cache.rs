@@ -1,4 +1,4 @@
-//! The objects and Pods as last seen, and since when the leader's record is unchanged. (DCS-170, DCS-175)
+//! The objects and Pods as last seen, and since when the leader's record is unchanged.
 //!
 //! Every answer and both watches update this cache. A version never goes back, unless the store itself was
 //! restored to an older state. The flat copy that [`hathi_dcs::Freshness::Watched`] reads is made from it.
@@ -56,7 +56,7 @@ impl CachedObjects {
 struct Inner {
     objects: CachedObjects,
     pods: CachedObjects,
-    /// The leader's record, and when it was first seen in this state, by this machine's clock. (DCS-170)
+    /// The leader's record, and when it was first seen in this state, by this machine's clock.
     observed: Option<(LeaderRecord, Millis)>,
     /// True while both watches are established.
     alive: bool,
@@ -296,8 +296,8 @@ mod tests {
         cache.put(WatchedKind::Objects, name, version, Some(object));
     }
 
-    /// Proves DCS-170: a renewal keeps the lock. Without one the lock ends a ttl after the last change that
-    /// this member saw; a status that is written meanwhile is no renewal.
+    /// A renewal keeps the lock. Without one the lock ends a ttl after the last change that this member
+    /// saw; a status that is written meanwhile is no renewal.
     #[tokio::test]
     async fn a_lock_ends_a_ttl_after_its_last_change() {
         let cache = ObjectCache::new("golden", true);
@@ -339,8 +339,8 @@ mod tests {
         }
     }
 
-    /// Proves DCS-175: a list counts as of its version, older events do not count, and a store that was
-    /// restored to an older state is accepted.
+    /// A list counts as of its version, older events do not count, and a store that was restored to an
+    /// older state is accepted.
     #[test]
     fn versions_never_go_back_unless_the_store_did() {
         let cache = ObjectCache::new("golden", true);

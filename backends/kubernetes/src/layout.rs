@@ -1,7 +1,7 @@
-//! Converts records to annotations of an object and back, in the same bytes as Patroni. (DCS-150)
+//! Converts records to annotations of an object and back, in the same bytes as Patroni.
 //!
 //! The rest of the crate uses records as a flat store has them (`status`, `sync`). Reading never fails, as
-//! with every store. (DCS-051 … DCS-058)
+//! with every store.
 
 use hathi_dcs::sections::KubernetesSection;
 use hathi_dcs::{CitusGroup, Failover, Scope, Status, SyncState, json};
@@ -14,12 +14,12 @@ pub(crate) type Annotations = BTreeMap<String, String>;
 pub(crate) type Changes = Vec<(&'static str, Option<String>)>;
 
 /// Annotation that marks the call that began the bootstrap, until the system identifier is written. It is
-/// needed because all members write the same empty value. Patroni ignores it. (DCS-006, DCS-025)
+/// needed because all members write the same empty value. Patroni ignores it.
 pub(crate) const BOOTSTRAP_ANNOTATION: &str = "hathi-bootstrap";
 /// Annotation with the record `operation`. It belongs to the object of `config`, because the control plane may delete
-/// the Endpoints that have no Service. Patroni ignores it. (DCS-152, DCS-732)
+/// the Endpoints that have no Service. Patroni ignores it.
 const OPERATION_ANNOTATION: &str = "hathi-operation";
-/// Label with the Citus group of an object or a Pod. (DCS-150)
+/// Label with the Citus group of an object or a Pod.
 pub(crate) const GROUP_LABEL: &str = "citus-group";
 
 /// The objects of one cluster.
@@ -66,8 +66,8 @@ impl ClusterObject {
     }
 }
 
-/// Patroni changes `optime` and leaves unknown annotations alone. So this one has the form `VALUE@OPTIME`, and counts only
-/// beside that position. (HA-570)
+/// Patroni changes `optime` and leaves unknown annotations alone. So this one has the form `VALUE@OPTIME`, and counts
+/// only beside that position.
 const COMMITS_ANNOTATION: &str = "synchronous_commits";
 const STATUS_ANNOTATIONS: &[&str] = &[
     "optime",
@@ -86,7 +86,7 @@ pub(crate) fn base(scope: &Scope) -> String {
     format!("{}{group}", scope.scope().replace('/', "-"))
 }
 
-/// Returns the labels of the cluster's objects and Pods. (DCS-150)
+/// Returns the labels of the cluster's objects and Pods.
 pub(crate) fn labels(config: &KubernetesSection, scope: &Scope) -> BTreeMap<String, String> {
     let mut labels = config.labels.clone();
     labels.insert(config.scope_label.clone(), scope.scope().to_owned());
@@ -101,7 +101,7 @@ pub(crate) fn selector(labels: &BTreeMap<String, String>) -> String {
     labels.iter().map(|(label, value)| format!("{label}={value}")).collect::<Vec<_>>().join(",")
 }
 
-/// Returns the selector of all Citus groups of the cluster with these labels, or of one group. (DCS-795)
+/// Returns the selector of all Citus groups of the cluster with these labels, or of one group.
 pub(crate) fn groups_selector(
     mut labels: BTreeMap<String, String>,
     only: Option<CitusGroup>,
@@ -163,7 +163,7 @@ pub(crate) fn changes_to_remove(record: &str) -> Changes {
 
 pub(crate) fn status(status: &Status) -> Changes {
     let slots = (!status.slots.is_empty()).then(|| json::compact(&status.slots));
-    // In the format of a Python list: with a space after each comma. [R]
+    // In the format of a Python list: with a space after each comma.
     let names: Vec<String> = status.retain_slots.iter().map(json::compact).collect();
     let retained = (!names.is_empty()).then(|| format!("[{}]", names.join(", ")));
     let commits = serde_json::json!(status.synchronous_commits);
@@ -213,7 +213,7 @@ pub(crate) fn read(record: &str, annotations: &Annotations) -> Option<String> {
 }
 
 /// Returns the version of a record, which is that of its object. Only `operation` has a digest of its value instead, so
-/// that an edit of the configuration does not refuse the step of an operation. (DCS-732)
+/// that an edit of the configuration does not refuse the step of an operation.
 pub(crate) fn version_of(record: &str, value: &str, object_version: u64) -> u64 {
     if record != "operation" {
         return object_version;
@@ -224,7 +224,7 @@ pub(crate) fn version_of(record: &str, value: &str, object_version: u64) -> u64 
     hasher.finish() >> 1
 }
 
-/// The annotations that describe the owner of the lock. Two equal values mean the same renewal. (DCS-170)
+/// The annotations that describe the owner of the lock. Two equal values mean the same renewal.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct LeaderRecord {
     pub leader: Option<String>,
@@ -252,7 +252,7 @@ impl LeaderRecord {
     }
 
     /// Returns the changes with which `me` takes or keeps the lock. A new owner gets a new time of
-    /// acquisition, and the change of the owner is counted; a renewal changes neither. (DCS-171, DCS-172)
+    /// acquisition, and the change of the owner is counted; a renewal changes neither.
     pub fn claim_changes(&self, me: &str, ttl: u32, now: String) -> Changes {
         let is_mine = self.leader.as_deref() == Some(me);
         let before = self.transitions.as_deref().and_then(|text| text.parse::<u64>().ok());
@@ -273,7 +273,7 @@ impl LeaderRecord {
     }
 }
 
-/// The current time in the format of the records. For information only: no decision reads it. (DCS-T14)
+/// The current time in the format of the records. For information only: no decision reads it.
 pub(crate) fn now() -> String {
     chrono::Utc::now().format("%Y-%m-%dT%H:%M:%S%.6f+00:00").to_string()
 }
@@ -295,7 +295,7 @@ mod tests {
         stored.collect()
     }
 
-    /// Proves DCS-150: the annotations are those that Patroni 4.1.5 was recorded to write. [R]
+    /// The annotations are those that Patroni 4.1.5 was recorded to write.
     #[test]
     fn records_are_patronis_annotations() {
         let status = r#"{"optime":67108960,"slots":{"alpha":67108960,"beta":67108960},"retain_slots":["alpha","beta"]}"#;
@@ -352,7 +352,6 @@ mod tests {
         }
     }
 
-    /// Proves HA-570 (Kubernetes).
     #[test]
     fn patroni_inherits_no_promise_about_commits() {
         let wire = r#"{"optime":7,"synchronous_commits":"all"}"#;
@@ -362,7 +361,7 @@ mod tests {
         assert_eq!(read("status", &annotations).as_deref(), Some(r#"{"optime":8}"#));
     }
 
-    /// Proves DCS-054, DCS-057 for annotations, and that an unreadable annotation does not affect the others.
+    /// An unreadable annotation does not affect the others.
     #[test]
     fn garbage_is_read_as_nothing_of_its_kind() {
         let odd = |pairs: &[(&str, &str)]| -> Annotations {
@@ -376,7 +375,6 @@ mod tests {
         assert_eq!(SyncState::parse(&sync), SyncState::default());
     }
 
-    /// Proves DCS-171 and DCS-172 (transitions, acquireTime) and DCS-170 (the ttl in the record counts).
     #[test]
     fn a_change_of_hands_is_counted_and_dated() {
         let now = || "2026-11-23T21:49:37.921083+00:00".to_owned();
@@ -404,7 +402,6 @@ mod tests {
         assert_eq!(broken.ttl_ms(30), 30_000);
     }
 
-    /// Proves DCS-795 (names and selectors).
     #[test]
     fn a_group_is_in_the_names_and_in_the_selectors() {
         let config = KubernetesSection::default();
@@ -418,7 +415,6 @@ mod tests {
         assert_eq!(groups_selector(own, Some(CitusGroup(0))), "cluster-name=demo,citus-group=0");
     }
 
-    /// Proves DCS-150 (names).
     #[test]
     fn objects_are_named_after_the_scope() {
         assert_eq!(ClusterObject::Leader.object(&base(&Scope::new("", "a/b")), true), "a-b");

@@ -1,4 +1,4 @@
-//! Kubernetes backend: Patroni's objects, annotations and labels (section 9 of docs/spec/dcs.md).
+//! Kubernetes backend: Patroni's objects, annotations and labels.
 //!
 //! ```text
 //! agent
@@ -29,6 +29,9 @@
 //! * Leases. The owner of the lock renews its record again and again. Every other member measures, by its own
 //!   clock, how long ago it last saw that record change (module `cache`).
 //! * Transactions. Every write that decides something names the version of the object that it changes.
+//!
+//! The lock has no copy in a `Lease` object: Patroni would not read it, and it would need one more right. The control
+//! plane itself mirrors the Endpoints to EndpointSlices.
 //!
 //! Never in here: a decision about leadership, the agent's configuration file.
 //!

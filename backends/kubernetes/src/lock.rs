@@ -1,7 +1,7 @@
-//! The leader's object: the owner of the lock, and its renewals. (DCS-170 … DCS-174)
+//! The leader's object: the owner of the lock, and its renewals.
 //!
 //! `NotOwner` is never answered from memory. It comes from an object that was just read, or from a write that
-//! named the object's version and was refused. (DCS-305)
+//! named the object's version and was refused.
 
 use crate::layout::{Changes, ClusterObject, LeaderRecord, now, status as status_changes};
 use crate::objects::Object;
@@ -34,7 +34,7 @@ impl KubernetesStore {
         DcsError::unreachable(self.servers.store(), 0, why)
     }
 
-    /// Returns the address to write with the record, if the Endpoints do not have it yet. (DCS-153)
+    /// Returns the address to write with the record, if the Endpoints do not have it yet.
     fn subsets(&self, stored: Option<&Object>) -> Option<Value> {
         if !self.config.use_endpoints {
             return None;
@@ -136,7 +136,7 @@ impl LeaderKey for KubernetesStore {
     }
 
     /// Needs one write in the good case. The remembered object only decides whether that write is tried
-    /// before a read. (DCS-172, DCS-173)
+    /// before a read.
     async fn renew(&self, by: Deadline) -> Result<(), DcsError> {
         let is_mine = |record: &LeaderRecord| record.leader.as_deref() == Some(self.me.as_str());
         let remembered = self.cache.object(ClusterObject::Leader);
@@ -179,7 +179,6 @@ impl LeaderKey for KubernetesStore {
     }
 
     /// Writes the status and releases the lock in one write, so that the lock is never free without it.
-    /// (DCS-174)
     async fn release(&self, status: Option<&Status>, by: Deadline) -> Result<(), DcsError> {
         let mut changes = vec![("leader", None)];
         if let Some(status) = status {

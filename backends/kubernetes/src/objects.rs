@@ -64,7 +64,7 @@ pub(crate) struct ListMeta {
 }
 
 /// Parses a version from the server. Kubernetes calls versions opaque, but they are etcd's revisions, and all
-/// clients, Patroni included, compare them as such. (DCS-175)
+/// clients, Patroni included, compare them as such.
 pub(crate) fn version(text: Option<&str>) -> Result<u64, String> {
     let text = text.unwrap_or_default();
     text.parse().map_err(|_| format!("a resourceVersion is {text:?}, a number is expected"))

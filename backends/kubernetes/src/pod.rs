@@ -1,5 +1,4 @@
-//! This member's Pod: its labels, its record, and its address in the leader's Endpoints. (DCS-153, DCS-154,
-//! DCS-155)
+//! This member's Pod: its labels, its record, and its address in the leader's Endpoints.
 
 use crate::objects::Object;
 use hathi_dcs::sections::{KubernetesSection, RoleLabels};
@@ -7,14 +6,14 @@ use hathi_dcs::{MemberData, Role, State};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
-/// The label in which a StatefulSet notes the revision of its template. (HA-474)
+/// The label in which a StatefulSet notes the revision of its template.
 pub(crate) const REVISION_LABEL: &str = "controller-revision-hash";
 
 /// Labels to set; `None` removes one.
 pub(crate) type Labels = BTreeMap<String, Option<String>>;
 
 /// Returns the labels for this member's Pod. They follow the lock, not PostgreSQL: clients find the new
-/// leader before it is promoted, and no longer find the old one when it is demoted. (DCS-154)
+/// leader before it is promoted, and no longer find the old one when it is demoted.
 pub(crate) fn labels(config: &KubernetesSection, data: &MemberData, leads: bool) -> Labels {
     let standard = RoleLabels::default();
     let pick = |labels: &RoleLabels| -> Option<String> {
@@ -47,7 +46,7 @@ pub(crate) fn labels(config: &KubernetesSection, data: &MemberData, leads: bool)
     desired
 }
 
-/// Returns the change that takes the leader's labels from another member's Pod; empty if it has none. (DCS-420)
+/// Returns the change that takes the leader's labels from another member's Pod; empty if it has none.
 pub(crate) fn without_leader_labels(config: &KubernetesSection, pod: &Object) -> Labels {
     let (roles, standard) = (&config.roles, RoleLabels::default());
     let both = [(Some(&roles.label), roles), (roles.tmp_label.as_ref(), &standard)];
@@ -64,7 +63,7 @@ pub(crate) fn is_up_to_date(pod: &Object, labels: &Labels, status: &str) -> bool
     labelled && pod.annotations.get("status").is_some_and(|stored| stored == status)
 }
 
-/// Returns the single address for the leader's Endpoints; `None` while it is unknown. (DCS-153)
+/// Returns the single address for the leader's Endpoints; `None` while it is unknown.
 pub(crate) fn subsets(config: &KubernetesSection, me: &str, pod: Option<&Object>) -> Option<Value> {
     let ip = config.pod_ip.clone().or_else(|| pod?.pod_ip.clone())?;
     let mut address = json!({"ip": ip});
@@ -122,7 +121,7 @@ mod tests {
     use super::*;
     use hathi_dcs::sections::KubernetesPort;
 
-    /// Proves DCS-154: every state, role and lock.
+    /// Every state, role and lock.
     #[test]
     fn the_label_follows_the_lock() {
         let roles = RoleLabels {
@@ -173,7 +172,7 @@ mod tests {
         }
     }
 
-    /// Proves DCS-155: equal labels and an equal record are not written again.
+    /// Equal labels and an equal record are not written again.
     #[test]
     fn an_equal_pod_is_not_patched() {
         let labels: Labels =
@@ -188,7 +187,7 @@ mod tests {
         assert!(!is_up_to_date(&pod, &labels, "{}"));
     }
 
-    /// Proves DCS-153: the recorded subset, and when it is written again.
+    /// The recorded subset, and when it is written again.
     #[test]
     fn endpoints_point_at_the_leader_alone() {
         let config = KubernetesSection {

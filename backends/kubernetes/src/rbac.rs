@@ -1,5 +1,5 @@
 //! Checks at the start that the Role grants all necessary rights. The lack of a right that only a leader
-//! needs would otherwise show when the old leader is dead. (DCS-309, section 9.2 of docs/spec/dcs.md)
+//! needs would otherwise show when the old leader is dead.
 
 use crate::layout::{ClusterObject, base};
 use crate::servers::{ApiRequest, Servers};
@@ -13,9 +13,9 @@ const OBJECT_VERBS: &[&str] = &["create", "get", "list", "patch", "watch"];
 const POD_VERBS: &[&str] = &["list", "patch", "watch"];
 const REVIEW_PATH: &str = "/apis/authorization.k8s.io/v1/selfsubjectaccessreviews";
 
-/// Returns the rights that the member `me` of this cluster lacks, each as `verb resource`. The rights to get and to patch
-/// may be limited to the objects of the cluster and to the member's Pod; the lack of the right to patch another Pod
-/// shows when it is needed (DCS-421).
+/// Returns the rights that the member `me` of this cluster lacks, each as `verb resource`. The rights to get and to
+/// patch may be limited to the objects of the cluster and to the member's Pod; the lack of the right to patch another
+/// Pod shows when it is needed.
 ///
 /// # Errors
 /// Those of every call.

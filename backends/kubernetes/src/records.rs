@@ -1,5 +1,4 @@
-//! All records except the lock: annotations of an object, compared by that object's version. (DCS-150,
-//! DCS-151, DCS-180, DCS-732)
+//! All records except the lock: annotations of an object, compared by that object's version.
 
 use crate::layout::{
     BOOTSTRAP_ANNOTATION, ClusterObject, changes_to_remove, changes_to_write, read, version_of,
@@ -39,7 +38,7 @@ impl KubernetesStore {
     ) -> Result<Object, DcsError> {
         let target = self.object_of(name)?;
         let changes = changes_to_write(name, value);
-        // Each renewal changes the version of this object, so the version says nothing about the record. (DCS-010)
+        // Each renewal changes the version of this object, so the version says nothing about the record.
         if target == ClusterObject::Leader && expect != Expect::Anything {
             return self
                 .patch_as_owner(&changes, by)
@@ -73,7 +72,7 @@ impl KubernetesStore {
                     match self.patch(target, &changes, None, precondition, false, by).await? {
                         WriteResult::Written(object) => return Ok(object),
                         // The store has the wanted value, and an attempt of this call had no answer: that
-                        // attempt wrote it, or another client that wanted the same value. (DCS-025)
+                        // attempt wrote it, or another client that wanted the same value.
                         WriteResult::Conflict { was_retried: true } => {
                             let stored = self.get(target, false, by).await?;
                             let is_mine = stored.filter(same);
@@ -167,7 +166,6 @@ impl KubernetesStore {
     }
 
     /// Writes this member's labels and record to its Pod in one patch; none if the Pod has both already.
-    /// (DCS-155)
     async fn write_own_pod(&self, value: String, by: Deadline) -> Result<(), DcsError> {
         let (me, data) = (self.me.as_str(), MemberData::parse(&value));
         let labels = labels(&self.config, &data, self.leads());
@@ -196,8 +194,8 @@ impl KubernetesStore {
         }
     }
 
-    /// Returns the other Pods that have the leader's label while this member leads, each with the change that removes it.
-    /// It makes no request unless there is one. (DCS-420)
+    /// Returns the other Pods that have the leader's label while this member leads, each with the change that removes
+    /// it. It makes no request unless there is one.
     async fn read_rivals(&self, by: Deadline) -> Result<Vec<(String, Value)>, DcsError> {
         let rivals = self.cache.select_pods(|name, pod| {
             let labels = without_leader_labels(&self.config, pod);
@@ -212,8 +210,8 @@ impl KubernetesStore {
         Ok(if self.leads() { rivals } else { Vec::new() })
     }
 
-    /// Makes the changes of [`Self::read_rivals`]. A missing right is no error, because it must not cost this member its
-    /// record. (DCS-420, DCS-421)
+    /// Makes the changes of [`Self::read_rivals`]. A missing right is no error, because it must not cost this member
+    /// its record.
     async fn remove_leader_labels(
         &self,
         mut rivals: Vec<(String, Value)>,
@@ -287,7 +285,7 @@ impl Records for KubernetesStore {
     }
 
     /// Writes this member's Pod. The leader also takes its label from every other Pod, because a member that is dead or
-    /// cut off cannot withdraw it, and the Service would lead to both. (DCS-155, DCS-420)
+    /// cut off cannot withdraw it, and the Service would lead to both.
     async fn set_member(&self, value: String, by: Deadline) -> Result<(), DcsError> {
         let rivals = self.read_rivals(by).await?;
         let (written, removed) =
@@ -298,7 +296,7 @@ impl Records for KubernetesStore {
     }
 
     /// Writes the empty value that begins a bootstrap. All members write the same value, so this member adds
-    /// a mark, which stays until the system identifier is written. (DCS-006, DCS-025)
+    /// a mark, which stays until the system identifier is written.
     async fn begin_bootstrap(&self, by: Deadline) -> Result<(), DcsError> {
         let name = "initialize";
         let changes = vec![
@@ -334,7 +332,7 @@ impl Records for KubernetesStore {
         self.remove_annotations(name, expect, by).await
     }
 
-    /// Deletes the objects. The Pods stay, but the member records in them are deleted. (DCS-017)
+    /// Deletes the objects. The Pods stay, but the member records in them are deleted.
     async fn delete_all(&self, by: Deadline) -> Result<(), DcsError> {
         self.own_writes.forget_all();
         self.delete_objects(by).await?;

@@ -1,5 +1,4 @@
-//! Sends one request to the API servers, one after the other, under one deadline. (DCS-045, DCS-046, DCS-070,
-//! DCS-072, DCS-178, DCS-179, DCS-301, section 7 of findings/crates.md)
+//! Sends one request to the API servers, one after the other, under one deadline.
 //!
 //! A `kube` client knows one address, so there is one client per server. The client's own retries are off,
 //! because this module decides whether a request may be sent twice.
@@ -41,7 +40,7 @@ pub(crate) struct ApiRequest {
     pub kind: &'static str,
     pub request: Request<Vec<u8>>,
     /// True if the lock depends on this request. Withdrawn rights may come back, so the request is then
-    /// repeated until the deadline (DCS-045). Besides, no single server may use up the time (DCS-302).
+    /// repeated until the deadline. Besides, no single server may use up the time.
     pub is_for_lock: bool,
 }
 
@@ -206,7 +205,7 @@ impl Servers {
     /// Sends a request until a server answers or `by` has passed. If the lock depends on the request and the
     /// first server is slow, it goes to further servers (or to the service again, on another connection); see
     /// [`hedged`]. Sending it twice does no harm, because every write that decides something names the
-    /// version that it changes. (DCS-302)
+    /// version that it changes.
     ///
     /// # Errors
     /// `Refused`: a right is missing, named in one line. `NotRetriable`: the request itself is wrong.
@@ -440,7 +439,7 @@ impl Servers {
     }
 
     /// Reads the API servers' own addresses from the Endpoints of the service in front of them, at most once
-    /// per cycle of the HA loop. That service stays in the list as the last server. (DCS-178)
+    /// per cycle of the HA loop. That service stays in the list as the last server.
     async fn refresh(&self, first: &Arc<KubeApiServer>, by: Deadline) {
         if !self.config.bypass_api_service || self.is_discovery_forbidden.load(Ordering::Relaxed) {
             return;
@@ -532,7 +531,7 @@ fn message(body: &[u8]) -> String {
     text.lines().next().unwrap_or_default().chars().take(300).collect()
 }
 
-/// Classifies an answer by what the caller can do about it. (DCS-044 … DCS-046, DCS-179)
+/// Classifies an answer by what the caller can do about it.
 fn classify_response(
     config: &KubernetesSection,
     call: &ApiRequest,
@@ -587,7 +586,6 @@ mod tests {
             .expect("retriable")
     }
 
-    /// Proves DCS-044, DCS-045, DCS-046, DCS-179 and DCS-321 as far as an answer shows.
     #[test]
     fn answers_are_sorted_by_what_the_caller_can_do() {
         let plain = KubernetesSection::default();
@@ -609,7 +607,6 @@ mod tests {
         assert!(why.contains(r#"verb "patch" on "endpoints" in namespace "default""#), "{why}");
     }
 
-    /// Proves DCS-178 (which port).
     #[test]
     fn the_port_called_https_is_asked() {
         let endpoints = serde_json::json!({"subsets": [

@@ -31,20 +31,20 @@ pub struct KubernetesStore {
     pub(crate) cache: ObjectCache,
     pub(crate) own_writes: OwnWrites<()>,
     timing: Mutex<Timing>,
-    /// `k=v,k=v`, for lists and watches. (DCS-150)
+    /// `k=v,k=v`, for lists and watches.
     pub(crate) selector: String,
     pub(crate) scope: Scope,
     /// Marks the calls of this process that begin a bootstrap.
     pub(crate) bootstrap_mark: String,
     /// Notified when something was seen, so that the watcher need not wait for its event.
     pub(crate) changed: Notify,
-    /// True if a write of this process may have put its name into the leader's object. (DCS-380)
+    /// True if a write of this process may have put its name into the leader's object.
     pub(crate) may_own_lock: AtomicBool,
     /// True after the rights were checked.
     pub(crate) are_rights_checked: AtomicBool,
-    /// True if the headless Service exists, or if this member cannot create it. (DCS-152)
+    /// True if the headless Service exists, or if this member cannot create it.
     pub(crate) is_service_ensured: AtomicBool,
-    /// Why this leader may not take the leader's label from another Pod, as long as one has it. (DCS-421)
+    /// Why this leader may not take the leader's label from another Pod, as long as one has it.
     pub(crate) label_refusal: Mutex<Option<String>>,
 }
 
@@ -168,7 +168,7 @@ impl KubernetesStore {
         }
     }
 
-    /// Reads the current state of one object. (DCS-305)
+    /// Reads the current state of one object.
     pub(crate) async fn get(
         &self,
         target: ClusterObject,
@@ -201,7 +201,7 @@ impl KubernetesStore {
         })
     }
 
-    /// Changes annotations of an existing object. (DCS-151)
+    /// Changes annotations of an existing object.
     ///
     /// This is a plain merge patch. Patroni sends a strategic one, which writes an empty text instead of
     /// removing an annotation if the object has no annotations at all (seen on 1.20).
@@ -232,7 +232,7 @@ impl KubernetesStore {
         self.write_result(kind, &response)
     }
 
-    /// Creates an object that does not exist. (DCS-151)
+    /// Creates an object that does not exist.
     pub(crate) async fn create(
         &self,
         target: ClusterObject,
@@ -255,7 +255,7 @@ impl KubernetesStore {
         self.write_result(kind, &response)
     }
 
-    /// Writes labels and record of a Pod in one patch. (DCS-155)
+    /// Writes labels and record of a Pod in one patch.
     pub(crate) async fn patch_pod(
         &self,
         name: &str,
@@ -284,7 +284,7 @@ impl KubernetesStore {
     }
 
     /// Creates the headless Service that keeps the control plane from deleting these Endpoints. Optional: if
-    /// this member has no right to create it, an operator can do so. (DCS-152)
+    /// this member has no right to create it, an operator can do so.
     pub(crate) async fn create_service(
         &self,
         object: ClusterObject,
@@ -353,7 +353,7 @@ impl KubernetesStore {
     ///   compare timelines (INV-30).
     /// * A write that decides about the lock names the version of the leader's object.
     ///
-    /// Patroni decides by copies of two caches, each of which is fed by a watch of its own. (DCS-175)
+    /// Patroni decides by copies of two caches, each of which is fed by a watch of its own.
     pub(crate) async fn list_all(&self, by: Deadline) -> Result<(u64, u64), DcsError> {
         let pods = self.list(ObjectKind::Pods, by);
         let both = tokio::try_join!(self.list(self.objects(), by), pods)?;
@@ -430,7 +430,7 @@ impl KvStore for KubernetesStore {
         Ok(names.map(|name| ((name, None), None)).collect())
     }
 
-    /// Each group gets a new cache, in which its lock counts as just renewed. (DCS-795)
+    /// Each group gets a new cache, in which its lock counts as just renewed.
     async fn read_groups(
         &self,
         only: Option<CitusGroup>,

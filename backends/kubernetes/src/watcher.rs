@@ -1,5 +1,4 @@
-//! The two watches of this process, and the timer that ends a lock that is not renewed. (DCS-175, DCS-176,
-//! DCS-304)
+//! The two watches of this process, and the timer that ends a lock that is not renewed.
 //!
 //! ```text
 //!  list objects and Pods ── watch both from there ── event, answer, or the lock's end:
@@ -27,7 +26,7 @@ use tokio::time::timeout;
 /// Time limit for the lists, and for the start of a watch, milliseconds.
 const SETUP_TIMEOUT_MS: u64 = 3_000;
 /// Longest time that the server keeps a watch open, seconds. A connection that broke unnoticed is detected a
-/// little later, and before the ttl is over. (DCS-074)
+/// little later, and before the ttl is over.
 const MAX_WATCH_SECONDS: u32 = 15;
 
 /// Returns how long the server keeps a watch open with this ttl (both in seconds), and how late its end may
@@ -217,7 +216,7 @@ impl KubernetesStore {
 mod tests {
     use super::*;
 
-    /// Proves DCS-074: a silent watch is detected within the ttl.
+    /// A silent watch is detected within the ttl.
     #[test]
     fn a_silent_watch_is_detected_within_the_ttl() {
         for ttl in 3..200 {

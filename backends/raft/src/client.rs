@@ -1,4 +1,4 @@
-//! [`Dcs`] for operators' tools: a client of an embedded store without being a member of it. (DCS-314)
+//! [`Dcs`] for operators' tools: a client of an embedded store without being a member of it.
 //!
 //! ```text
 //! hathi ctl
@@ -117,7 +117,7 @@ struct RaftClient {
     addrs: Vec<String>,
     caller: Caller,
     /// All credentials, as long as the certificate has been enough. To stretch a password costs ten times as much as
-    /// the rest of a command. (DCS-332)
+    /// the rest of a command.
     postponed: Mutex<Option<Credentials>>,
     /// Index of the address that answered last. It is asked first.
     preferred_index: AtomicUsize,
@@ -293,7 +293,7 @@ impl RaftClient {
         Ok(keys.collect())
     }
 
-    /// Writes a command. All attempts have the same identity, so it is applied once. (DCS-025)
+    /// Writes a command. All attempts have the same identity, so it is applied once.
     async fn write(&self, op: StateOperation, by: Deadline) -> Result<Reply, DcsError> {
         let number = self.commands.fetch_add(1, Ordering::Relaxed);
         let command = Command { id: RequestId(self.id, number), op };

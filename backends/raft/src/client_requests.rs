@@ -1,4 +1,4 @@
-//! Requests of clients that are no members of the store, such as `hathi ctl`, and the answers. (DCS-314)
+//! Requests of clients that are no members of the store, such as `hathi ctl`, and the answers.
 //!
 //! ```text
 //! client                                any member                         the leader
@@ -80,7 +80,7 @@ pub(crate) enum ClientResponse {
     Never(String),
 }
 
-/// What a member tells about itself. (DCS-341)
+/// What a member tells about itself.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct MemberReport {
     pub(crate) name: String,
@@ -228,8 +228,8 @@ fn report(node: &RaftNode) -> MemberReport {
     }
 }
 
-/// True if a majority of the voters is known to run. A read that fails does not show the opposite, because a slow disk, an
-/// election or a changed password also make it fail. So each voter is asked, with a request that needs no disk. (DCS-345)
+/// True if a majority of the voters is known to run. A read that fails does not show the opposite, because a slow disk,
+/// an election or a changed password also make it fail. So each voter is asked, with a request that needs no disk.
 async fn has_majority(node: &RaftNode) -> bool {
     let voters = node.other_voters();
     let links = node.other_members().into_iter().filter(|(id, _)| voters.contains(id));
@@ -341,7 +341,7 @@ mod tests {
     use super::*;
     use crate::state_machine::{Condition, LeaseRequest};
 
-    /// Proves DCS-314: no frame of an answer comes near the limit, and no key is lost or reordered.
+    /// No frame of an answer comes near the limit, and no key is lost or reordered.
     #[test]
     fn many_keys_are_many_frames() {
         assert_eq!(frames(Vec::new()), [Vec::new()], "no key is an answer, too");
@@ -371,7 +371,7 @@ mod tests {
         assert_eq!(parts.concat(), keys);
     }
 
-    /// Proves DCS-314: a client changes records of its cluster, and nothing that depends on a lease.
+    /// A client changes records of its cluster, and nothing that depends on a lease.
     #[test]
     fn a_client_writes_records_only() {
         let lease = LeaseRequest { id: 1, ttl_ms: 1, owner: "a".into() };

@@ -1,4 +1,4 @@
-//! The YAML section `raft`, checked once. (DCS-191)
+//! The YAML section `raft`, checked once.
 
 use crate::credentials::Credentials;
 use crate::error::StartError;
@@ -21,7 +21,7 @@ pub struct RaftConfig {
     /// Other members, each spelled as its own `self_addr`. A new store begins with exactly these. Later the store
     /// knows its members, and these addresses only help to find it.
     pub partner_addrs: Vec<String>,
-    /// The store exists. Without data this member waits for it, and never begins a new one. (DCS-347)
+    /// The store exists. Without data this member waits for it, and never begins a new one.
     pub is_existing_store: bool,
     /// Log, vote and snapshots. Created if missing; belongs to one member of one cluster.
     pub data_dir: PathBuf,
@@ -48,7 +48,7 @@ pub(crate) const LEADER_LEASE_MS: u64 = 2_400;
 const MISSED_HEARTBEAT_MS: u64 = 1_200;
 
 /// Number of the longest election timeouts that fit into a ttl. A primary that hears neither its standbys nor the store
-/// stops after a third of the ttl, and the shortest lease leaves as much for one renewal. (HA-425, HA-304)
+/// stops after a third of the ttl, and the shortest lease leaves as much for one renewal.
 const ELECTIONS_PER_TTL: u64 = 5;
 
 impl RaftConfig {
@@ -93,7 +93,7 @@ impl RaftConfig {
     }
 
     /// Returns the log that Patroni's Raft left in the data directory, until this member has voted in a store of its
-    /// own. That file is never read or changed. (DCS-360)
+    /// own. That file is never read or changed.
     pub fn patroni_journal(&self) -> Option<PathBuf> {
         let journal = self.data_dir.join(format!("{}.journal", self.self_addr));
         (journal.exists() && !self.data_dir.join("vote").exists()).then_some(journal)
@@ -125,7 +125,7 @@ impl RaftConfig {
     }
 
     /// Shortens a time in the ratio that makes the longest election timeout a fifth of the ttl, if it is longer. All in
-    /// milliseconds. (DCS-391)
+    /// milliseconds.
     pub(crate) fn fit_to_ttl(&self, ms: u64, ttl_ms: u64) -> u64 {
         let ttl_ms = ttl_ms.max(u64::from(hathi_dcs::Timing::SHORTEST_TTL) * 1_000);
         let longest = (ttl_ms / ELECTIONS_PER_TTL).min(self.max_timeout_ms);
@@ -194,7 +194,6 @@ mod tests {
         assert!(RaftConfig::new("[::1]:2222", "/x").checked().is_ok());
     }
 
-    /// Proves DCS-391.
     #[test]
     fn an_election_takes_a_fifth_of_the_ttl_at_most() {
         let config = RaftConfig::new("a:1", "/x");

@@ -1,4 +1,4 @@
-//! What members and clients prove to each other in the TLS handshake: a certificate, or a password. (DCS-332)
+//! What members and clients prove to each other in the TLS handshake: a certificate, or a password.
 //!
 //! Each credential is enough by itself. A client tries its own in order, and a member accepts all of its own. So one
 //! can be replaced by another node by node. A password becomes the pre-shared key of TLS 1.3; a recorded handshake
@@ -227,7 +227,7 @@ impl Keyring {
     /// Prepares the replacement of all credentials. Blocks like [`Self::new`], so the store's thread must not call it.
     ///
     /// If the new ones lack a password or an authority, all incoming connections end. The members that still have a
-    /// credential connect again with their next request. (DCS-712)
+    /// credential connect again with their next request.
     pub(crate) fn prepare(
         self: &Arc<Self>,
         credentials: &Credentials,

@@ -1,4 +1,4 @@
-//! Records with checksums, and small files that are replaced as a whole. (DCS-195)
+//! Records with checksums, and small files that are replaced as a whole.
 //!
 //! A record is `length, crc(length), crc(payload), payload`. Acknowledged records were synced, so a crash can
 //! only tear the last record of a log. A bad record anywhere else is damage. A last record that is complete and
@@ -11,12 +11,12 @@ use std::io;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
-/// The files contain `/config`, which may contain secrets. (DCS-331)
+/// The files contain `/config`, which may contain secrets.
 pub(crate) const FILE_MODE: u32 = 0o600;
 pub(crate) const HEADER_BYTES: usize = 12;
-/// Exists while the log may lack entries that this member has acknowledged. (DCS-334)
+/// Exists while the log may lack entries that this member has acknowledged.
 pub(crate) const LOG_IN_DOUBT_FILE: &str = "log-in-doubt";
-/// Exists while this member has lost its data, and has not got all of it again. (DCS-199)
+/// Exists while this member has lost its data, and has not got all of it again.
 pub(crate) const REJOINING_FILE: &str = "rejoining";
 /// Size limit of a record in bytes. Larger records are never written, so a greater length is damage.
 const MAX_RECORD_BYTES: usize = 64 << 20;
@@ -43,7 +43,7 @@ pub(crate) enum DiskRecord<'a> {
     },
     /// The file ends in the middle of this record, or in zeros that the file system left.
     Torn,
-    /// The last record has its whole length and a wrong checksum. It may have been acknowledged. (DCS-334)
+    /// The last record has its whole length and a wrong checksum. It may have been acknowledged.
     Doubtful,
     Bad(&'static str),
     End,

@@ -44,7 +44,7 @@ pub(crate) fn record_leader_message(node: &RaftNode, leader: u64) {
     // fails, that task only wakes up too early.
     let timeout_ms = node.fit_to_leases(node.config.min_timeout_ms);
     let _ = node.election_timer.set(now.plus(timeout_ms));
-    // That task may still wait for a moment that it has computed before the ttl became short. (DCS-391)
+    // That task may still wait for a moment that it has computed before the ttl became short.
     if timeout_ms < node.config.min_timeout_ms {
         node.leader_lost.notify_one();
     }
@@ -131,7 +131,7 @@ pub(crate) async fn hand_over(node: &RaftNode) {
 }
 
 /// Hands over whenever this member leads beside the primary. The loss of that machine then costs one failover, without
-/// an election of the store before it. (DCS-769)
+/// an election of the store before it.
 pub(crate) async fn leave_primary(
     node: Arc<RaftNode>,
     mut events: broadcast::Receiver<StateEvent>,
@@ -184,7 +184,7 @@ async fn hand_over_to_neighbour(node: &RaftNode) -> bool {
 }
 
 /// Holds reads and writes back until this follower leads. With one more entry in this member's log it would depose this
-/// member, and lose the election. `None`: it does not lead. (DCS-392)
+/// member, and lose the election. `None`: it does not lead.
 async fn hand_over_to(node: &RaftNode, peer: &Link) -> Option<()> {
     let limit = Duration::from_millis(node.fit_to_leases(HANDOVER_STEP_MS));
     let _alone = timeout(limit, node.handover.write()).await.ok()?;
@@ -233,7 +233,7 @@ pub(crate) fn accepts_log(node: &RaftNode, last: Option<LogId>) -> bool {
     formation::may_vote_for(node, last) && last >= node.log.last_log_id()
 }
 
-/// Notes a request for this member's vote, before the engine has it. (DCS-767)
+/// Notes a request for this member's vote, before the engine has it.
 pub(crate) fn record_candidate(node: &RaftNode, last: Option<LogId>) {
     if accepts_log(node, last) {
         *node.election_began_at.lock() = Some(boottime());
@@ -245,8 +245,8 @@ pub(crate) fn is_under_way(node: &RaftNode) -> bool {
     node.election_began_at.lock().is_some_and(|at| boottime().since(at) < ELECTION_MS)
 }
 
-/// Stands for election after a pre-vote, and returns whether it did. It does not if a leader was heard after `heard_at`, or
-/// another candidate was quicker: the higher term would depose the winner. (DCS-767)
+/// Stands for election after a pre-vote, and returns whether it did. It does not if a leader was heard after
+/// `heard_at`, or another candidate was quicker: the higher term would depose the winner.
 ///
 /// Two candidates of one term do not split the votes, because openraft prefers the higher ID.
 pub(crate) async fn stand(node: &RaftNode, heard_at: Millis) -> bool {
@@ -359,7 +359,7 @@ pub(crate) async fn majority_would_vote(
     true
 }
 
-/// Sends heartbeats and ends expired leases while this member leads. (DCS-193)
+/// Sends heartbeats and ends expired leases while this member leads.
 pub(crate) async fn send_heartbeats_while_leading(node: Arc<RaftNode>, mut timer: BoottimeTimer) {
     let mut metrics = node.engine.server_metrics();
     loop {

@@ -1,4 +1,4 @@
-//! Decides whether a member without data begins a new cluster or rejoins an existing one. (DCS-199)
+//! Decides whether a member without data begins a new cluster or rejoins an existing one.
 //!
 //! * A cluster begins only when every configured member has answered that it knows of no cluster, and no
 //!   other member has called for a while. A member whose disk was lost can therefore not begin a second cluster beside
@@ -17,7 +17,7 @@
 //!   module `membership` admits it.
 //! * A member whose log may have lost its end keeps its data, and votes again once a leader has brought it up to
 //!   date. If no leader can be elected without it, as after a power cut of all machines, it waits until every member
-//!   has told where its log ends, and then helps to elect one that has the most. (DCS-334)
+//!   has told where its log ends, and then helps to elect one that has the most.
 //! * If a majority of the members lost their disks, the cluster waits for the operator: see the module `recovery`.
 
 use crate::config::node_id;
@@ -219,7 +219,7 @@ fn resume_voting(node: &RaftNode, phase: &mut VotingPhase, why: &str) {
 }
 
 /// Asks all other members where their logs end, until this member votes again. A log that is as new as all of them
-/// has every committed entry that still exists. (DCS-334)
+/// has every committed entry that still exists.
 pub(crate) async fn resolve_log_in_doubt(node: &RaftNode) {
     while matches!(*node.phase.lock(), VotingPhase::LogInDoubt { .. }) {
         let mut peers: Vec<_> = node.other_members().into_iter().map(|(_, peer)| peer).collect();

@@ -1,4 +1,4 @@
-//! The file `owner`: the identity of this member and of its store. (DCS-342)
+//! The file `owner`: the identity of this member and of its store.
 
 use crate::config::{RaftConfig, node_id};
 use crate::disk::REJOINING_FILE;
@@ -95,7 +95,6 @@ impl std::fmt::Display for Identity {
 mod tests {
     use super::*;
 
-    /// Proves DCS-342.
     #[test]
     fn name_or_address_may_change_but_not_both() {
         let dir = tempfile::tempdir().unwrap();

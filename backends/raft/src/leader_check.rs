@@ -1,4 +1,4 @@
-//! Replaces a leader before the election timeout, when an agent has found its machine silent. (DCS-765 … DCS-768)
+//! Replaces a leader before the election timeout, when an agent has found its machine silent.
 //!
 //! ```text
 //! agent ── report_silent ──► member ── Ping ──► ✕ leader ✕ ◄── Ping ──┐
@@ -30,13 +30,13 @@ fn check_limit_ms(round_trip_ms: u64) -> u64 {
     (160 + 4 * round_trip_ms).min(1_000)
 }
 
-/// True unless this member has lately found too many other leaders lost. (DCS-768)
+/// True unless this member has lately found too many other leaders lost.
 fn may_check(lost: &[(u64, Millis)], leader: u64, now: Millis) -> bool {
     let others = lost.iter().filter(|(id, at)| *id != leader && now.since(*at) < LOSS_MEMORY_MS);
     others.count() < MAX_LOSSES
 }
 
-/// Begins a check if the member of this name leads, and has been as silent here. May be called on any thread. (DCS-765)
+/// Begins a check if the member of this name leads, and has been as silent here. May be called on any thread.
 pub(crate) fn report_silent(node: &Arc<RaftNode>, name: &str, silent_ms: u64) {
     let heartbeat = *node.heartbeat.lock();
     let Some(leader) = heartbeat.leader else { return };
@@ -55,7 +55,7 @@ pub(crate) async fn replace_if_lost(node: Arc<RaftNode>, leader: u64) {
     }
 }
 
-/// Answers `WouldReplace` of a candidate whose log ends at `last`, after a check of this member's own. (DCS-766)
+/// Answers `WouldReplace` of a candidate whose log ends at `last`, after a check of this member's own.
 pub(crate) async fn would_replace(
     node: &Arc<RaftNode>,
     candidate: u64,
@@ -123,7 +123,7 @@ async fn answers_ping(node: &RaftNode, id: u64) -> bool {
 }
 
 /// Stands for election if a majority has lost the leader, too. A member that has agreed to a candidate does not begin.
-/// Of two that have begun and agree to each other, the one with the lower ID gives way. (DCS-767)
+/// Of two that have begun and agree to each other, the one with the lower ID gives way.
 async fn stand_early(node: Arc<RaftNode>, leader: u64) {
     let before = *node.heartbeat.lock();
     let is_free = before.loss.is_some_and(|loss| loss.backed.is_none());
@@ -144,13 +144,11 @@ async fn stand_early(node: Arc<RaftNode>, leader: u64) {
 mod tests {
     use super::*;
 
-    /// Proves DCS-765 (the limit).
     #[test]
     fn the_limit_of_a_check_follows_the_round_trip() {
         assert_eq!([0, 80, 4_000].map(check_limit_ms), [160, 480, 1_000]);
     }
 
-    /// Proves DCS-768.
     #[test]
     fn a_third_leader_in_a_row_is_left_to_the_timeouts() {
         let lost = [(1, Millis(1_000)), (2, Millis(5_000))];

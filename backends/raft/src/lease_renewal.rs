@@ -1,4 +1,4 @@
-//! Decides whether a lease may be renewed without a log entry. `RaftNode` then sends the renewal. (DCS-193, DCS-196)
+//! Decides whether a lease may be renewed without a log entry. `RaftNode` then sends the renewal.
 //!
 //! Renewals are all that an idle cluster writes. As log entries, each would be a sync on every member's disk.
 //! So the leader sends the renewal to every member instead, and each member notes in memory when the renewal
@@ -73,8 +73,8 @@ mod tests {
         copy
     }
 
-    /// Proves DCS-193: a command that is more than a renewal becomes an entry, and so does a renewal while
-    /// something on its way could end the lease.
+    /// A command that is more than a renewal becomes an entry, and so does a renewal while something on
+    /// its way could end the lease.
     #[test]
     fn only_a_pure_renewal_needs_no_entry() {
         let now = |op: &StateOperation| reply_if_only_renewal(&held(), Some(id(3)), op);
@@ -105,7 +105,7 @@ mod tests {
         assert_eq!(open, None, "entry 4 may be the end of the lease");
     }
 
-    /// Proves DCS-193: only an entry is known to win against a proposed end.
+    /// Only an entry is known to win against a proposed end.
     #[test]
     fn a_proposed_end_asks_for_an_entry() {
         let mut copy = held();

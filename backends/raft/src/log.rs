@@ -1,4 +1,4 @@
-//! The raft log and the vote on disk, behind openraft's storage traits. (DCS-195)
+//! The raft log and the vote on disk, behind openraft's storage traits.
 //!
 //! The whole log is in memory, too, because it is short. Writes are synced before they are acknowledged. They
 //! happen on the raft thread, so a member whose disk hangs neither leads nor votes.

@@ -1,4 +1,4 @@
-//! Members that come, move and go. (DCS-342 … DCS-344)
+//! Members that come, move and go.
 //!
 //! ```text
 //! new member ── Join ──> leader: learner ── has all entries, and its agent runs ──> voter

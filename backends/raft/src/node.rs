@@ -1,5 +1,5 @@
 //! One running member: the raft engine, its storage, its connections, and the tasks around them. All of them
-//! run on one tokio runtime of their own. (DCS-197)
+//! run on one tokio runtime of their own.
 
 use crate::config::RaftConfig;
 use crate::credentials::{Credentials, Keyring};
@@ -33,7 +33,7 @@ const RENEWAL_TIMEOUT: Duration = Duration::from_millis(250);
 const RECOVERY_HINT: &str = "if most machines are permanently lost, see `hathi ctl dcs recover`";
 const JUST_ELECTED: &str = "the store has just elected a leader";
 
-/// Phase of this member, which determines whether it may vote. (DCS-199)
+/// Phase of this member, which determines whether it may vote.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum VotingPhase {
     /// This member has no data and does not know yet whether a cluster exists. It does not vote.
@@ -42,7 +42,7 @@ pub(crate) enum VotingPhase {
     /// everything again that was committed.
     Rejoining,
     /// This member has its vote, but may have lost the end of its log. It follows a leader at once, and does not
-    /// stand for election until it has caught up. (DCS-334)
+    /// stand for election until it has caught up.
     LogInDoubt {
         /// The newest end of a log among all members, once each has told its own. This member then votes for a
         /// candidate that has as much, and before that for none.
@@ -71,7 +71,7 @@ pub(crate) struct LeaderHeartbeat {
     pub(crate) loss: Option<LeaderLoss>,
 }
 
-/// A check of the leader that had no answer. (DCS-765)
+/// A check of the leader that had no answer.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct LeaderLoss {
     pub(crate) at: Millis,
@@ -177,8 +177,8 @@ impl RaftNode {
         self.network.other_members()
     }
 
-    /// Shortens a time of heartbeats and elections, in milliseconds, so that an election fits into every lease. Must not
-    /// be called with the state locked. (DCS-391)
+    /// Shortens a time of heartbeats and elections, in milliseconds, so that an election fits into every lease. Must
+    /// not be called with the state locked.
     pub(crate) fn fit_to_leases(&self, ms: u64) -> u64 {
         let shortest = self.state.copy().machine.leases.values().map(|lease| lease.ttl_ms).min();
         shortest.map_or(ms, |ttl_ms| self.config.fit_to_ttl(ms, ttl_ms))
@@ -306,7 +306,7 @@ impl RaftNode {
     }
 
     /// Returns the index up to which a reader must have applied the log, to see everything that was
-    /// acknowledged before this call. This member has applied it by then. (DCS-194)
+    /// acknowledged before this call. This member has applied it by then.
     pub(crate) async fn read_index_as_leader(&self) -> Result<u64, String> {
         let read = async {
             // The commit index is not on disk, so a leader that goes on in its term after a restart begins with too low
@@ -326,7 +326,7 @@ impl RaftNode {
         }
     }
 
-    /// Runs work of the engine when no handover is under way, within [`ATTEMPT_TIMEOUT`]. (DCS-392)
+    /// Runs work of the engine when no handover is under way, within [`ATTEMPT_TIMEOUT`].
     async fn run_outside_handover<T>(&self, work: impl Future<Output = T>) -> Result<T, Elapsed> {
         let work = async {
             let _shared = self.handover.read().await;
@@ -345,7 +345,7 @@ impl RaftNode {
         tokio::select! {
             biased;
             response = self.send_to(leader, request) => response,
-            // A dead leader is not waited for beyond the election, nor is this member if it was deposed. (DCS-391)
+            // A dead leader is not waited for beyond the election, nor is this member if it was deposed.
             () = self.wait_for_successor(leader) => Err(JUST_ELECTED.to_owned()),
         }
     }

@@ -1,4 +1,6 @@
-//! The thread on which a member runs, and calls to it from the agent's own runtime. (DCS-197)
+//! The thread on which a member runs, and calls to it from the agent's own runtime.
+//!
+//! The thread is its own, so that no load on the agent delays a heartbeat or a vote.
 
 use crate::config::RaftConfig;
 use crate::credentials::{Credentials, Keyring};
@@ -284,7 +286,7 @@ fn run_member(
 }
 
 /// Notes the removal on disk, so that old members cannot form a store while those that know better are out of reach.
-/// A member that never got any data was only mistaken about its ID. (DCS-344)
+/// A member that never got any data was only mistaken about its ID.
 fn accept_removal(node: &RaftNode, why: String) -> Ending {
     if node.log.vote().is_none() {
         return node

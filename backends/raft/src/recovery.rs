@@ -1,4 +1,4 @@
-//! Makes one member a store of its own, after a majority was lost for good. (DCS-345)
+//! Makes one member a store of its own, after a majority was lost for good.
 //!
 //! The member appends two entries of a new term to its log, as if a leader had sent them: a membership that has only
 //! itself, and a roster in which all others are removed. It then wins the election, and so commits its whole log. The
@@ -42,7 +42,7 @@ pub(crate) fn request(node: &RaftNode) -> Result<(), String> {
 }
 
 /// Makes a data directory with which a member begins a store of one, also if its configuration says that the store
-/// exists. So the permission to begin is lost together with the data. (DCS-347)
+/// exists. So the permission to begin is lost together with the data.
 ///
 /// # Errors
 /// The directory exists, or cannot be made.

@@ -1,4 +1,4 @@
-//! Reaches a member through another one while the link to it is broken. (DCS-390)
+//! Reaches a member through another one while the link to it is broken.
 //!
 //! ```text
 //!  sender ──────────────── ✕ ────────────────► receiver
@@ -20,7 +20,7 @@ use std::time::Duration;
 use tokio::time::timeout;
 
 /// Time without an answer after which a detour is looked for. A primary must have rewritten its lock within three
-/// fifths of `fast_failover_timeout`, and the store's leader needs this time once more for the way back. (HA-422)
+/// fifths of `fast_failover_timeout`, and the store's leader needs this time once more for the way back.
 const SUSPICION_DELAY: Duration = Duration::from_millis(60);
 /// Time limit for one search.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(1);
@@ -177,8 +177,8 @@ pub(crate) async fn forward(
         .unwrap_or_else(PeerResponse::No)
 }
 
-/// Sends a request only if this member knows the receiver at the same address as the first sender. Otherwise a member that
-/// has moved would seem to answer at its old address, and a copy of a member could answer for the original. (DCS-342)
+/// Sends a request only if this member knows the receiver at the same address as the first sender. Otherwise a member
+/// that has moved would seem to answer at its old address, and a copy of a member could answer for the original.
 async fn send_directly(
     network: &Network,
     to: Option<u64>,

@@ -1,4 +1,4 @@
-//! Disk space that is set aside for the store. (DCS-328)
+//! Disk space that is set aside for the store.
 //!
 //! The store usually shares its disk with PostgreSQL, and the disks of all members tend to fill together. Without the
 //! reserve a full disk would end the store, and with it the leader's lease.
@@ -74,7 +74,6 @@ fn release(dir: &Path) -> io::Result<bool> {
 mod tests {
     use super::*;
 
-    /// Proves DCS-328 (the reserve ends, and is made anew).
     #[test]
     fn only_a_full_disk_is_tried_again_and_not_for_ever() {
         let dir = tempfile::tempdir().unwrap();

@@ -1,4 +1,4 @@
-//! What the store knows about its members besides their addresses and votes, which openraft keeps. (DCS-340)
+//! What the store knows about its members besides their addresses and votes, which openraft keeps.
 //!
 //! It is the value of an ordinary key, so that it needs no new kind of log entry. Only the leader writes it.
 

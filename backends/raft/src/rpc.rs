@@ -161,7 +161,7 @@ pub(crate) struct RequestFrame<Request = PeerRequest> {
 }
 
 impl RequestFrame<Option<PeerRequest>> {
-    /// Reads a frame. Its request is `None` if only a later version knows it. (DCS-333)
+    /// Reads a frame. Its request is `None` if only a later version knows it.
     pub(crate) fn parse(bytes: &[u8]) -> Result<Self, WireError> {
         serde_json::from_slice(bytes).or_else(|_| {
             let unknown = serde_json::from_slice::<RequestFrame<serde::de::IgnoredAny>>(bytes);
@@ -279,7 +279,7 @@ impl Peer {
     }
 }
 
-/// Connects to a member and greets it, with one credential after the other until one is accepted. (DCS-332)
+/// Connects to a member and greets it, with one credential after the other until one is accepted.
 pub(crate) async fn connect(addr: &str, caller: &Caller) -> Result<Conn, WireError> {
     let ends = caller.keyring.ends();
     let mut reasons = Vec::new();

@@ -6,7 +6,7 @@ use std::time::Duration;
 /// Least time limit for a request of openraft.
 ///
 /// openraft takes these limits from its timings of elections. Those are next to zero, because openraft would otherwise
-/// refuse votes for a time that cannot follow the ttl. The pre-vote protects a living leader instead. (DCS-391)
+/// refuse votes for a time that cannot follow the ttl. The pre-vote protects a living leader instead.
 pub(crate) const MIN_RPC_TIMEOUT: Duration = Duration::from_millis(2_200);
 
 /// tokio, without the ticks of openraft's clock.

@@ -22,7 +22,7 @@ use tokio::task::{AbortHandle, JoinSet};
 /// Greatest number of connections of members at the same time, and of clients. Three per member would do.
 const MAX_CONNECTIONS: usize = 64;
 /// Greatest number of connections that have not proved a credential yet. They have places of their own, and a new
-/// one always gets in, so that strangers cannot keep a member out. (DCS-330)
+/// one always gets in, so that strangers cannot keep a member out.
 pub(crate) const MAX_HANDSHAKES: usize = 128;
 /// Number of requests of one connection that are answered at the same time. The next one stays unread.
 const MAX_REQUESTS: usize = 64;
@@ -101,7 +101,7 @@ fn choose_eviction(addresses: &[IpAddr]) -> usize {
 }
 
 /// Logs a refusal without the port, so that the log sees its repetitions. A stranger chooses a part of the text, so
-/// the line is cut, and its logger has a lower limit. (DCS-700)
+/// the line is cut, and its logger has a lower limit.
 fn log_refusal(from: SocketAddr, why: &str) {
     tracing::warn!(target: "hathi_raft::strangers", "raft: refused {}: {why:.400}", source_of(from));
 }
@@ -250,7 +250,7 @@ fn handle_heartbeat(
     Some(response)
 }
 
-/// Answers a relayed request as if its first sender had called. (DCS-390)
+/// Answers a relayed request as if its first sender had called.
 async fn handle_relayed(node: &Arc<RaftNode>, request: RelayedRequest) -> PeerResponse {
     let RelayedRequest { envelope, addr, to_addr: _, ask } = request;
     let inline_response = membership::refuse_request(node, envelope, &addr)
@@ -349,7 +349,6 @@ async fn handle_request(
 mod tests {
     use super::*;
 
-    /// Proves DCS-330 (whose connection goes).
     #[test]
     fn the_address_with_the_most_connections_loses_its_oldest() {
         for (hosts, evicted) in [(&[1, 2, 3][..], 0), (&[1, 2, 2], 1), (&[1, 1, 3, 2, 2, 2], 3)] {

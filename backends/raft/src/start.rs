@@ -80,7 +80,7 @@ impl RaftNode {
         let engine_config = engine_config.validate().map_err(|error| failed(&error))?;
         let phase = formation::initial_phase(&data.path, &log);
         if matches!(phase, VotingPhase::LogInDoubt { .. }) || is_loss_accepted {
-            // As the leader, this member would write other entries in the place of those that it has lost. (DCS-334)
+            // As the leader, this member would write other entries in the place of those that it has lost.
             log.resign_leadership(id);
         }
         let log_end_at_start = log.last_log_id();

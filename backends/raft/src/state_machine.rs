@@ -1,4 +1,4 @@
-//! The replicated state and the commands that change it. (DCS-192)
+//! The replicated state and the commands that change it.
 //!
 //! Never in here: a clock, a file, a socket, anything random. The same log gives the same
 //! state on every member.
@@ -43,15 +43,14 @@ pub struct LeaseRequest {
 pub enum StateOperation {
     /// Sets `key` to `lease.owner` if the key is absent or has that value already, and renews the lease. With
     /// `force`, also if the key has another value. With `renewal`, only if the key is bound to this lease
-    /// already: a renewal that arrives late, after a release, must create nothing. (DCS-002, DCS-003,
-    /// DCS-005, DCS-027)
+    /// already: a renewal that arrives late, after a release, must create nothing.
     Hold {
         key: String,
         lease: LeaseRequest,
         force: bool,
         renewal: bool,
     },
-    /// Deletes `key` if its value is `me`, after writing the key and value in `first`. (DCS-004)
+    /// Deletes `key` if its value is `me`, after writing the key and value in `first`.
     Release {
         key: String,
         me: String,
@@ -78,7 +77,7 @@ pub enum StateOperation {
         owner: String,
     },
     /// Ends `lease`, because the leader saw it expire. `seen` is the index at which the leader last saw it
-    /// renewed; a later renewal wins. (DCS-193)
+    /// renewed; a later renewal wins.
     Expire {
         lease: u64,
         seen: u64,
@@ -300,7 +299,6 @@ mod tests {
         }
     }
 
-    /// Proves DCS-192, DCS-002, DCS-003.
     #[test]
     fn one_holds_and_a_renewal_is_no_write() {
         let mut log = Log(StateMachine::default(), 0);
@@ -319,7 +317,7 @@ mod tests {
         assert_eq!(log.run(release("a")), Reply::Held(None));
     }
 
-    /// Proves DCS-027: a renewal that was held up creates nothing and binds nothing to its lease.
+    /// A renewal that was held up creates nothing and binds nothing to its lease.
     #[test]
     fn a_late_renewal_makes_no_key() {
         let mut log = Log(StateMachine::default(), 0);
@@ -342,7 +340,6 @@ mod tests {
         assert_eq!(log.0.leases.len(), 1, "it leaves no lease");
     }
 
-    /// Proves DCS-193 (a racing keepalive wins).
     #[test]
     fn an_expiry_loses_to_a_later_keepalive() {
         let mut log = Log(StateMachine::default(), 0);
@@ -354,7 +351,6 @@ mod tests {
         assert!(log.0.keys.is_empty() && log.0.leases.is_empty());
     }
 
-    /// Proves DCS-025 (a repeated command is one command).
     #[test]
     fn a_repeated_command_is_applied_once() {
         let mut machine = StateMachine::default();
@@ -373,7 +369,7 @@ mod tests {
         assert_eq!(machine.apply(6, &other, &mut effects), Reply::Refused);
     }
 
-    /// Proves DCS-012 (the compare), INV-25.
+    /// Zero is a version like any other. (INV-25)
     #[test]
     fn versions_compare() {
         let mut log = Log(StateMachine::default(), 10);

@@ -250,7 +250,7 @@ impl Dcs for RaftStore {
         work.await
     }
 
-    /// `Hold` would take the key of another process with this name. (DCS-380)
+    /// `Hold` would take the key of another process with this name.
     async fn acquire_leader(&self, by: Deadline) -> Result<(), DcsError> {
         let (key, value) = (self.key("leader"), self.me.0.clone());
         let (cond, lease) = (Condition::Absent, Some(self.lease_request()));
@@ -270,7 +270,6 @@ impl Dcs for RaftStore {
     async fn renew_leader(&self, by: Deadline) -> Result<(), DcsError> {
         match self.claim_leader(false, true, by).await? {
             // The key is gone, or on the lease from before an agent restart: acquired in a step of its own.
-            // (DCS-027)
             Reply::Held(holder) if holder.as_ref().is_none_or(|holder| *holder == self.me.0) => {
                 to_lock_result(self.claim_leader(false, false, by).await?)
             }
@@ -312,7 +311,7 @@ impl Dcs for RaftStore {
         let (key, value) = (record.key(), record.to_wire());
         match record {
             Record::Member(_) => self.put_member(value, by).await.map(|()| Version(0)),
-            // DCS-010, DCS-011
+            // The leader offers these records in every cycle, and an idle cluster must write nothing.
             Record::Status(_) | Record::Failsafe(_) if self.is_stored(key, &value) => {
                 Ok(Version(0))
             }

@@ -6,10 +6,9 @@
 //!   hello{versions, cluster, from, to}        ->
 //!                                            <-  accepted, or refused and why
 //!   frames: a length, and JSON               <->
-//! ```
-//! Members of neighbouring versions work together (DCS-333). A later version may add fields, which this one ignores,
-//! and requests, which this one refuses one by one. It must understand all that this one sends, and must not write a
-//! new kind of log entry while a member has not announced a version that can apply it.
+//! ``` Members of neighbouring versions work together. A later version may add fields, which this one ignores, and
+//! requests, which this one refuses one by one. It must understand all that this one sends, and must not write a new
+//! kind of log entry while a member has not announced a version that can apply it.
 
 use bytes::{Buf, BufMut, BytesMut};
 use hathi_tls::{HandshakeError, TlsClient, TlsServer, TlsStream};
@@ -171,7 +170,7 @@ pub(crate) async fn server_handshake(
 
 impl Conn {
     /// Returns a connection that receives nothing after a change of `withdrawals`. It can still send, so a request that
-    /// has replaced the credentials gets its answer. (DCS-712)
+    /// has replaced the credentials gets its answer.
     pub(crate) fn until_withdrawal(self, withdrawals: watch::Receiver<()>) -> Self {
         Self { withdrawals: Some(withdrawals), ..self }
     }

@@ -1,4 +1,4 @@
-//! The passwords that a rotation has given to a witness. (PKG-147)
+//! The passwords that a rotation has given to a witness.
 //!
 //! A witness cannot write to its configuration file, so it keeps them in its data directory. They are used in place of each password
 //! of the file that they have replaced; any other password there is a later decision of the operator.
@@ -54,7 +54,6 @@ pub(crate) fn write(
 mod tests {
     use super::*;
 
-    /// Proves PKG-147.
     #[test]
     fn a_rotation_replaces_only_the_passwords_that_it_knows() {
         let dir = tempfile::tempdir().unwrap();

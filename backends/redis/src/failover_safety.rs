@@ -1,4 +1,4 @@
-//! Decides whether a server may give away a lock that it does not have. (DCS-205)
+//! Decides whether a server may give away a lock that it does not have.
 //!
 //! Redis acknowledges a write before the write is safe. A restarted server may have lost its last writes, and
 //! a promoted server may never have had them. Then the lock is missing although its owner has a confirmation,
@@ -25,7 +25,7 @@ pub(crate) struct ServerInfo {
     /// True if the server has been a replica.
     pub promoted: bool,
     pub writable: bool,
-    /// The eviction policy, if the server deletes keys when its memory is full. (DCS-206)
+    /// The eviction policy, if the server deletes keys when its memory is full.
     pub evicts: Option<String>,
 }
 
@@ -104,8 +104,7 @@ mod tests {
         ))
     }
 
-    /// Proves DCS-205: after a start or a promotion, the time is waited out in which writes may have been
-    /// lost.
+    /// After a start or a promotion, the time is waited out in which writes may have been lost.
     #[test]
     fn a_server_is_trusted_after_a_ttl() {
         let safety = FailoverSafety::default();

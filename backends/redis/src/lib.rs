@@ -1,5 +1,5 @@
 //! Redis backend: one script for all operations, on one writable server. Patroni has no such backend, so the
-//! layout is hathi's own. (section 11 of docs/spec/dcs.md)
+//! layout is hathi's own.
 //!
 //! ```text
 //! agent

@@ -1,4 +1,4 @@
-//! The leader key. One script compares name and lease before it writes. (DCS-201, DCS-202, DCS-205)
+//! The leader key. One script compares name and lease before it writes.
 
 use crate::server::ScriptReply;
 use crate::store::RedisStore;
@@ -89,8 +89,9 @@ impl LeaderKey for RedisStore {
     }
 
     /// The first request of a renewal creates nothing, because a delayed copy of it may arrive after this
-    /// member released the lock. Only if the key has vanished does a second request create it. (DCS-003,
-    /// HA-326)
+    /// member released the lock. Only if the key has vanished does a second request create it.
+    ///
+    /// A known gap: a delayed copy from before an increase of the ttl sets the old ttl again, counted from its arrival.
     async fn renew(&self, by: Deadline) -> Result<(), DcsError> {
         if self.claim(ClaimRights { create: false, renew: true, force: false }, by).await? {
             return Ok(());
@@ -166,8 +167,8 @@ mod tests {
     use hathi_dcs::{Dcs, Scope, Timing};
     use hathi_test_support::{Redis, RedisOptions};
 
-    /// Proves DCS-003 and HA-326: the first request of a renewal does not bring back a released lock, however
-    /// late it arrives. A new renewal does, if no other member took the lock.
+    /// The first request of a renewal does not bring back a released lock, however late it arrives. A new
+    /// renewal does, if no other member took the lock.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     #[ignore = "needs Redis; scripts/test runs it"]
     async fn a_late_renewal_creates_nothing() {

@@ -1,5 +1,5 @@
 //! All records except the leader key. Each call has a name of its own, which the record keeps. So a call that
-//! is sent twice recognizes its own first success. (DCS-025, DCS-201)
+//! is sent twice recognizes its own first success.
 
 use crate::server::{RedisResponse, ScriptReply};
 use crate::store::RedisStore;

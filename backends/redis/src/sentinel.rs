@@ -1,4 +1,4 @@
-//! Finds the writable server through Sentinel. (DCS-200)
+//! Finds the writable server through Sentinel.
 //!
 //! Sentinel is asked for each new connection, and trusted for nothing else. The server that it names must
 //! itself report that it is writable, and enough replicas must confirm what is written there. A Sentinel that

@@ -1,4 +1,4 @@
-//! The connection to the writable server, and calls under one deadline. (DCS-070, DCS-204, DCS-207, DCS-301)
+//! The connection to the writable server, and calls under one deadline.
 
 use crate::config::Credentials;
 use crate::failover_safety::{FailoverSafety, ServerInfo};
@@ -238,7 +238,7 @@ impl Servers {
     }
 
     /// Writes something that changes nothing, and waits until enough replicas have it. The key vanishes by
-    /// itself, so that a tool that only reads leaves nothing. (DCS-076)
+    /// itself, so that a tool that only reads leaves nothing.
     async fn probe(&self, connection: &mut Connection) -> Result<(), RequestError> {
         let key = format!("{}:probe", self.prefix);
         let set = redis::cmd("SET").arg(key).arg("").arg("EX").arg(PROBE_S).to_owned();
@@ -311,7 +311,7 @@ impl Servers {
                 let used = connection.credentials.clone();
                 match self.attempt(connection, &args).await {
                     // The next attempt has a new connection, which logs in with the credentials in force. The refused
-                    // command may have been the wait after a write. (DCS-711)
+                    // command may have been the wait after a write.
                     Err(RequestError::Final(DcsError::Refused { why, .. }))
                         if self.credentials.is_outdated(&used) =>
                     {

@@ -76,7 +76,7 @@ impl RedisStore {
         Ok(revision)
     }
 
-    /// Reads all keys with one script. (DCS-203)
+    /// Reads all keys with one script.
     pub(crate) async fn read_all(&self, by: Deadline) -> Result<StoreSnapshot, DcsError> {
         self.load(&["load"], by).await
     }
@@ -106,7 +106,7 @@ pub type Redis = KvDcs<RedisStore>;
 /// Creates the backend. This uses neither the network nor a file; the first call does. A wrong password is
 /// then reported as `Refused`, an unreadable certificate as `NotRetriable`.
 pub fn open(config: RedisSection, scope: Scope, me: MemberName, timing: Timing) -> Arc<Redis> {
-    // The group follows the hash tag, so that one script can read all groups. (DCS-794)
+    // The group follows the hash tag, so that one script can read all groups.
     let group = scope.group().map(|group| format!("/{group}")).unwrap_or_default();
     let prefix = format!("{{{}}}{group}", scope.prefix_of(None).trim_end_matches('/'));
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);

@@ -1,4 +1,4 @@
-//! Connection to one server: TCP, or TLS by the same rules as all other connections of the agent. (REST-494)
+//! Connection to one server: TCP, or TLS by the same rules as all other connections of the agent.
 
 use hathi_tls::{ByteStream, TlsClient};
 use redis::aio::{MultiplexedConnection, PubSub};

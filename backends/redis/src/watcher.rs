@@ -1,7 +1,7 @@
 //! The single watch of this process: a subscription, and a timer for the next key that may expire.
 //!
 //! A subscription may lose messages without notice. So all keys are read again at least every ten seconds,
-//! and often enough to detect a silent server within the ttl. (DCS-074, DCS-204)
+//! and often enough to detect a silent server within the ttl.
 
 use crate::store::{Keys, RedisStore};
 use futures::{FutureExt, StreamExt};
@@ -82,7 +82,7 @@ impl RedisStore {
 mod tests {
     use super::*;
 
-    /// Proves DCS-074: a silent server is detected within the ttl.
+    /// A silent server is detected within the ttl.
     #[test]
     fn a_silent_server_is_detected_within_the_ttl() {
         for ttl in 3..200_u64 {

@@ -1,5 +1,5 @@
 //! Sends requests over as many connections as it takes, and provides the barrier before a read for a
-//! decision. (DCS-042, DCS-043, DCS-301, DCS-305)
+//! decision.
 
 use crate::session::Session;
 use crate::store::{ZooKeeperStore, text};

@@ -88,7 +88,6 @@ fn tls_client(tls: &ZooKeeperTlsSection) -> Result<TlsClient, String> {
 mod tests {
     use super::*;
 
-    /// Proves CFG-424.
     #[test]
     fn principals_are_subjects_unless_they_name_a_scheme() {
         let set_acls = vec![

@@ -1,4 +1,4 @@
-//! ZooKeeper backend: Patroni's nodes and values (sections 3 and 8 of docs/spec/dcs.md).
+//! ZooKeeper backend: Patroni's nodes and values.
 //!
 //! ```text
 //! agent

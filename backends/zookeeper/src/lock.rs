@@ -1,4 +1,4 @@
-//! The leader key: a node that is bound to this member's session. (DCS-132 … DCS-134, DCS-043, DCS-305)
+//! The leader key: a node that is bound to this member's session.
 //!
 //! Patroni renews without a request, and binds the node to a new session in two steps, between which another
 //! member may win. Here a renewal is a write through the majority and a read, and binding the node is one
@@ -193,7 +193,6 @@ impl ZooKeeperStore {
                 Err(DcsError::unreachable(self.sessions.store(), 0, why))
             }
             // The agent learns the longest ttl and requests a shorter one, if a shorter one is possible.
-            // (DCS-313)
             Ok(LockOwner::TooShort(why)) => Err(match self.sessions.longest_ttl() {
                 Some(longest) if longest < Timing::SHORTEST_TTL => {
                     DcsError::NotRetriable { store: self.sessions.store(), why }
@@ -286,8 +285,8 @@ impl LeaderKey for ZooKeeperStore {
 mod tests {
     use super::*;
 
-    /// Proves DCS-027 for ZooKeeper (a late copy binds the key to no earlier session): in a row of nodes that
-    /// this member replaces one by one, no two neighbours have the same version.
+    /// In a row of nodes that this member replaces one by one, no two neighbours have the same version. So a late
+    /// copy of a request binds the key to no earlier session.
     #[test]
     fn a_new_node_has_another_version() {
         let mut version = 0;

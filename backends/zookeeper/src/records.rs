@@ -1,5 +1,5 @@
 //! All records except the leader key. A write is conditional if requested, and creates the node and its
-//! parents if they are missing. (DCS-131, DCS-135, DCS-136)
+//! parents if they are missing.
 //!
 //! `sync` is never deleted, as in Patroni: the value `{}` replaces it, and is read as an absent record.
 
@@ -88,7 +88,7 @@ impl ZooKeeperStore {
                             }
                         }
                         // An earlier attempt of this call wrote the value, or another client that wanted the
-                        // same one. (DCS-025)
+                        // same one.
                         Some((stored, stat)) if is_retry && stored == value => {
                             return Ok(Some(stat.version));
                         }

@@ -3,7 +3,7 @@
 //! A client keeps its session alive as long as it runs. So the lock of an agent whose HA loop hangs would
 //! stay for ever. Therefore a session that carries keys is closed a ttl after a call last renewed it, and its
 //! keys vanish at once. A process that is frozen or cut off sends no heartbeats, so the servers end its
-//! session. (DCS-130, DCS-131, DCS-133)
+//! session.
 //!
 //! The servers count the session's timeout from the last heartbeat that their leader knows of. That heartbeat
 //! may be older than the renewal that was just confirmed: heartbeats reach the leader through another server,
@@ -15,7 +15,7 @@
 //! a shorter timeout, because it was restarted with a smaller `maxSessionTimeout`. Then the servers would
 //! free the lock before the lease ends that the agent was promised. A session that is left alone keeps its
 //! timeout. So this member opens another session, learns what timeout is granted now, and binds its keys to
-//! that session if the timeout is long enough. (DCS-308, DCS-313)
+//! that session if the timeout is long enough.
 
 use crate::config::{Credentials, connect_string};
 use crate::tls_relay::TlsRelays;
@@ -66,7 +66,7 @@ impl Session {
 /// Runs a client until its first connection is lost. The client itself would connect again, take up the same
 /// session, and not tell the timeout that was granted then.
 ///
-/// A request that waits in a client without a connection is therefore never sent. (DCS-139)
+/// A request that waits in a client without a connection is therefore never sent.
 struct FirstConnection {
     /// Both are taken by the client that is spawned.
     parts: Mutex<Option<(watch::Sender<()>, oneshot::Receiver<StateWatcher>)>>,
@@ -195,14 +195,14 @@ impl Sessions {
     }
 
     /// Changes the timing. Another ttl needs another session. The old one stays for as long as its lock was
-    /// promised, so that the keys are never without a session. (DCS-019, DCS-140)
+    /// promised, so that the keys are never without a session.
     pub fn set_timing(&self, timing: Timing) {
         self.state.lock().apply_timing(timing);
         self.changed.notify_one();
     }
 
     /// Gives up a session that the servers have refused, if there are newer credentials than its own. Returns whether
-    /// there are. (DCS-711)
+    /// there are.
     pub fn retire_if_outdated(&self, session: &Session) -> bool {
         let is_outdated = self.credentials.is_outdated(&session.credentials);
         let mut state = self.state.lock();
@@ -222,7 +222,7 @@ impl Sessions {
     ///
     /// # Errors
     /// The session was given up while the call waited for its answer: its ttl had passed, or has changed. Its keys
-    /// are about to vanish, so the call must bind them to the next session before it reports success. (DCS-133)
+    /// are about to vanish, so the call must bind them to the next session before it reports success.
     pub fn record_renewal(&self, session: &Session) -> Result<(), Error> {
         let mut state = self.state.lock();
         if state.current.as_ref().is_none_or(|current| current.id != session.id) {
@@ -235,7 +235,7 @@ impl Sessions {
     }
 
     /// True for a session of this process. A key on an earlier one was created by a call whose answer was
-    /// lost with the connection. (DCS-025)
+    /// lost with the connection.
     pub fn is_own(&self, id: i64) -> bool {
         self.state.lock().own_ids.contains(&id)
     }
@@ -255,7 +255,7 @@ impl Sessions {
         }
     }
 
-    /// The servers do not say which credentials they require. (DCS-142)
+    /// The servers do not say which credentials they require.
     pub fn refused(&self) -> DcsError {
         let why = if self.credentials.get().is_ok_and(|current| current.auth.is_empty()) {
             "it requires a login, and there is no auth_data; a \
@@ -347,7 +347,7 @@ impl Sessions {
         timing: Timing,
         requested_ms: u64,
     ) -> Result<(Client, watch::Receiver<()>), SessionEnd> {
-        // The client leaves a server that is silent for so long. (DCS-140)
+        // The client leaves a server that is silent for so long.
         let silence = Duration::from_millis((timing.ttl_ms() / 10).clamp(1_000, 2_000));
         let connector = Client::connector()
             .with_session_timeout(Duration::from_millis(requested_ms))
@@ -400,7 +400,6 @@ fn longest_ttl(granted_ms: u64) -> u32 {
 }
 
 /// Returns a reason if the session may end before the agent's lease. Such a session must not carry the lock.
-/// (DCS-130)
 fn too_short(requested_ms: u64, granted_ms: u64) -> Option<String> {
     (granted_ms < requested_ms).then(|| {
         format!(
@@ -416,7 +415,6 @@ fn too_short(requested_ms: u64, granted_ms: u64) -> Option<String> {
 mod tests {
     use super::*;
 
-    /// Proves DCS-130 as far as the text goes.
     #[test]
     fn a_session_that_is_too_short_is_named() {
         assert_eq!(too_short(32_000, 32_000), None);
@@ -435,8 +433,8 @@ mod tests {
         assert_eq!(state.keys_expire_at, None);
     }
 
-    /// Proves DCS-140 (the old session stays until its lock's promise ends): the owner of the lock may rely
-    /// on the ttl of its last renewal, also after the ttl became shorter than the time since then.
+    /// The owner of the lock may rely on the ttl of its last renewal, also after the ttl became shorter
+    /// than the time since then.
     #[test]
     fn a_shorter_ttl_does_not_shorten_a_promise() {
         let timing = Timing { ttl: 30, loop_wait: 10, retry_timeout: 10 };

@@ -36,7 +36,7 @@ const RECORD_NAMES: [&str; 10] = [
     "operation",
 ];
 
-/// Converts bytes of the store to text. Invalid UTF-8 is unusable anyway, and is read as such. (DCS-050)
+/// Converts bytes of the store to text. Invalid UTF-8 is unusable anyway, and is read as such.
 pub(crate) fn text(bytes: Vec<u8>) -> String {
     String::from_utf8(bytes)
         .unwrap_or_else(|bad| String::from_utf8_lossy(bad.as_bytes()).into_owned())
@@ -86,7 +86,6 @@ impl ZooKeeperStore {
     }
 
     /// Reads every record below `root`, node after node, in two rounds. The result is not the state of one moment.
-    /// (DCS-137)
     pub(crate) async fn read_on(
         &self,
         session: &Session,
@@ -106,7 +105,7 @@ impl ZooKeeperStore {
         let mut keys = Keys::new();
         let mut take =
             |name: String, read: Result<(Vec<u8>, zookeeper_client::Stat), Error>| match read {
-                // A node with children of other clients is a directory and no record. (DCS-059)
+                // A node with children of other clients is a directory and no record.
                 Ok((_, stat)) if stat.num_children > 0 => Ok(()),
                 Ok((data, stat)) => {
                     let value = text(data);

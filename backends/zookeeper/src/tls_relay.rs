@@ -1,6 +1,6 @@
 //! TLS to the servers. The client library's own TLS takes PEM files and has its own rules of trust. So the
 //! library connects without TLS to a port of this machine, and this module encrypts the connection to the
-//! server, by the same rules as all other connections of the agent. (CFG-321, REST-494)
+//! server, by the same rules as all other connections of the agent.
 //!
 //! The ports serve only this system user, who may read the key's file anyway. The kernel shows the
 //! owner of a connection.

@@ -1,4 +1,4 @@
-//! The single watch of this process, for everything below the cluster's node. (DCS-138, DCS-304)
+//! The single watch of this process, for everything below the cluster's node.
 //!
 //! ```text
 //!  watch ── read all records ── event, or an own write: read all records again, report differences

@@ -43,8 +43,8 @@ pub async fn both_sides_verify_certificates(
     assert!(why.contains("/nowhere/ca.pem"), "{why}");
 }
 
-/// Checks that a running backend takes renewed files, and keeps the leader lock (DCS-710). Files that cannot be used
-/// change nothing, and the error names them (DCS-714). No member may hold the lock.
+/// Checks that a running backend takes renewed files, and keeps the leader lock. Files that cannot be used change
+/// nothing, and the error names them. No member may hold the lock.
 pub async fn renewed_certificates_are_used<B: Dcs + Renewable>(
     certs: &Certs,
     config_of: impl Fn(ClientCertificates) -> B::Config,

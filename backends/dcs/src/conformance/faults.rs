@@ -75,8 +75,7 @@ async fn it_goes_on(a: &dyn Dcs, b: &dyn Dcs, n: u64) {
     tokio::time::sleep(Duration::from_millis(100)).await;
 }
 
-/// Proves DCS-T4 and section 3 of findings/crates.md for one failed member, with the next three
-/// tests.
+/// One of three servers fails, and the other two serve every call. The next three tests vary the fault.
 pub async fn one_killed_follower_costs_nothing(harness: &dyn Harness) -> Outcome {
     one_is_hurt(TestStore::faulty(harness).await, &[Fault::KillOne(FaultTarget::Follower)], 8).await
 }
@@ -97,9 +96,8 @@ pub async fn one_paused_leader_costs_nothing(harness: &dyn Harness) -> Outcome {
     one_is_hurt(TestStore::faulty(harness).await, &[Fault::PauseOne(FaultTarget::Leader)], 8).await
 }
 
-/// Proves DCS-T4 for one of three members that is cut off in one direction or slow: it is reached
-/// and does not answer, or receives nothing, or answers late, and the other members continue.
-/// (DCS-030, DCS-073)
+/// One of three members is cut off in one direction or slow: it is reached and does not answer, or receives
+/// nothing, or answers late. The other members continue.
 pub async fn one_half_cut_off_costs_nothing(harness: &dyn Harness) -> Outcome {
     let faults = [
         Fault::CutOne(FaultTarget::Follower, TrafficDirection::Requests),
@@ -116,7 +114,7 @@ fn unknown_or_done<T: std::fmt::Debug>(what: &str, answer: Result<T, DcsError>) 
     assert!(fair, "{what}: {answer:?} without an answer from the store");
 }
 
-/// Proves DCS-024, DCS-025: the write was applied, and its answer was lost.
+/// The write was applied, and its answer was lost.
 pub async fn a_late_acquire_is_found_by_reading_again(harness: &dyn Harness) -> Outcome {
     let case = TestStore::lossy(harness).await;
     let (a, b) = case.pair().await;
@@ -139,7 +137,7 @@ pub async fn a_late_acquire_is_found_by_reading_again(harness: &dyn Harness) -> 
     Ok(())
 }
 
-/// Proves DCS-024, DCS-025 for a compare-and-set.
+/// A compare-and-set was applied, and its answer was lost.
 pub async fn a_late_compare_and_set_is_found_by_reading_again(harness: &dyn Harness) -> Outcome {
     let case = TestStore::lossy(harness).await;
     let (a, b) = case.pair().await;
@@ -160,8 +158,7 @@ pub async fn a_late_compare_and_set_is_found_by_reading_again(harness: &dyn Harn
     Ok(())
 }
 
-/// Proves section 1 rule 2 of findings/crates.md: a write that failed during the pause is applied
-/// after it.
+/// A write that failed during the pause is applied after it.
 pub async fn a_write_while_paused_is_found_by_reading_again(harness: &dyn Harness) -> Outcome {
     let case = TestStore::faulty(harness).await;
     let (a, b) = case.pair().await;
@@ -188,8 +185,8 @@ pub async fn a_write_while_paused_is_found_by_reading_again(harness: &dyn Harnes
     Ok(())
 }
 
-/// Proves DCS-T5, DCS-025, DCS-305, DCS-324: the connection breaks between the write and its
-/// answer, and the same call still finds out the outcome.
+/// The connection breaks between the write and its answer, and the same call still finds out the
+/// outcome.
 pub async fn a_lost_answer_is_no_lost_lock(harness: &dyn Harness) -> Outcome {
     let case = TestStore::lossy(harness).await;
     let (a, b) = case.pair().await;
@@ -220,8 +217,8 @@ pub async fn a_lost_answer_is_no_lost_lock(harness: &dyn Harness) -> Outcome {
     Ok(())
 }
 
-/// Proves DCS-025 for the race in which all contenders write the same bytes: a lost answer neither
-/// makes a second winner nor hides the first.
+/// In the race for the bootstrap all contenders write the same bytes. A lost answer neither makes a second
+/// winner nor hides the first.
 pub async fn a_lost_answer_is_no_second_bootstrap(harness: &dyn Harness) -> Outcome {
     let case = TestStore::lossy(harness).await;
     let (a, b) = case.pair().await;
@@ -238,8 +235,7 @@ pub async fn a_lost_answer_is_no_second_bootstrap(harness: &dyn Harness) -> Outc
     Ok(())
 }
 
-/// Proves DCS-071, DCS-141 and DCS-180 (a write of any record is repeated until the caller's
-/// deadline, over as many connections as necessary) and DCS-030.
+/// A write of any record is repeated until the caller's deadline, over as many connections as necessary.
 pub async fn a_lost_answer_costs_no_record(harness: &dyn Harness) -> Outcome {
     let case = TestStore::lossy(harness).await;
     let (a, b) = case.pair().await;
@@ -276,8 +272,7 @@ pub async fn a_lost_answer_costs_no_record(harness: &dyn Harness) -> Outcome {
     Ok(())
 }
 
-/// Proves DCS-001 and DCS-137: an interrupted read starts again, and never returns a part of the
-/// cluster.
+/// An interrupted read starts again, and never returns a part of the cluster.
 pub async fn a_lost_answer_is_no_half_view(harness: &dyn Harness) -> Outcome {
     let case = TestStore::lossy(harness).await;
     let (a, b) = (case.member("pg2").await, case.member("b").await);
@@ -291,7 +286,7 @@ pub async fn a_lost_answer_is_no_half_view(harness: &dyn Harness) -> Outcome {
     Ok(())
 }
 
-/// Proves DCS-T4 (cut in one direction: from the agent to the store) and DCS-024.
+/// The link is cut in one direction: from the agent to the store.
 pub async fn requests_that_do_not_arrive_change_nothing(harness: &dyn Harness) -> Outcome {
     let case = TestStore::lossy(harness).await;
     let (a, b) = case.pair().await;
@@ -311,8 +306,7 @@ pub async fn requests_that_do_not_arrive_change_nothing(harness: &dyn Harness) -
     Ok(())
 }
 
-/// Proves DCS-T4 (slow) and DCS-301: an answer in time counts, a later one leaves the outcome
-/// unknown, and nothing is lost by it.
+/// An answer in time counts, a later one leaves the outcome unknown, and nothing is lost by it.
 pub async fn slow_answers_cost_time_only(harness: &dyn Harness) -> Outcome {
     let case = TestStore::lossy(harness).await;
     let (a, b) = case.pair().await;
@@ -339,8 +333,8 @@ pub async fn slow_answers_cost_time_only(harness: &dyn Harness) -> Outcome {
     Ok(())
 }
 
-/// Proves DCS-T2 for a renewal that is sent before the lease ends and answered after that. It may fail. If
-/// it succeeds, the lock lasts for a whole new ttl.
+/// A renewal that is sent before the lease ends and answered after that may fail. If it succeeds, the lock
+/// lasts for a whole new ttl.
 pub async fn a_renewal_at_the_end_of_a_lease_counts_in_full(harness: &dyn Harness) -> Outcome {
     let store = harness.fresh(super::Requirement::LostAnswers).await;
     let case = TestStore { store, timing: harness.quick() };
@@ -366,9 +360,8 @@ pub async fn a_renewal_at_the_end_of_a_lease_counts_in_full(harness: &dyn Harnes
     }
 }
 
-/// Proves DCS-T8 (rights withdrawn while running), DCS-036 and DCS-041: a member without the right
-/// to read learns nothing about the leader lock. The lock is neither lost nor free, and the cluster
-/// is not empty.
+/// A member without the right to read learns nothing about the leader lock. The lock is neither
+/// lost nor free, and the cluster is not empty.
 pub async fn withdrawn_rights_are_no_lost_lock(harness: &dyn Harness) -> Outcome {
     let case = TestStore::with_rights(harness).await;
     let (a, b) = case.pair().await;

@@ -14,7 +14,7 @@ async fn group_numbers(dcs: &dyn Dcs) -> Vec<u32> {
     read_groups(dcs, None).await.into_keys().map(|group| group.0).collect()
 }
 
-/// Proves DCS-021, DCS-062, DCS-791 and DCS-794. The number of one group begins with that of another.
+/// The number of one group begins with that of another.
 pub async fn every_client_reads_every_group(harness: &dyn Harness) -> Outcome {
     let case = TestStore::healthy(harness).await;
     let mut clients = Vec::new();
@@ -47,7 +47,7 @@ pub async fn every_client_reads_every_group(harness: &dyn Harness) -> Outcome {
     Ok(())
 }
 
-/// Proves DCS-792.
+/// Members with one name in two groups have a lock, a record and a lease each.
 pub async fn namesakes_in_two_groups_share_nothing(harness: &dyn Harness) -> Outcome {
     let case = TestStore::healthy(harness).await;
     let first = case.group_member(1, "a").await?;
@@ -62,7 +62,7 @@ pub async fn namesakes_in_two_groups_share_nothing(harness: &dyn Harness) -> Out
     Ok(())
 }
 
-/// Proves DCS-790 and DCS-792.
+/// A cluster without a group has records of its own beside the groups of its scope.
 pub async fn a_scope_without_a_group_stays_apart(harness: &dyn Harness) -> Outcome {
     let case = TestStore::healthy(harness).await;
     let worker = case.group_member(1, "a").await?;
@@ -79,7 +79,7 @@ pub async fn a_scope_without_a_group_stays_apart(harness: &dyn Harness) -> Outco
     Ok(())
 }
 
-/// Proves DCS-017, DCS-791 (a removed group) and DCS-793.
+/// The other groups stay, and a client without a group removes nothing while a group exists.
 pub async fn a_deletion_removes_one_group(harness: &dyn Harness) -> Outcome {
     let case = TestStore::healthy(harness).await;
     let one = case.group_member(1, "a").await?;

@@ -1,7 +1,7 @@
 //! The leader lock: its owner, its duration, and how it changes hands.
 
 use super::watching::standing;
-use super::{Fault, Harness, Outcome, PATIENCE_MS, TestStore, assert_not_owner, soon, until};
+use super::{Fault, Harness, Outcome, TestStore, WAIT_TIMEOUT_MS, assert_not_owner, soon, until};
 use crate::{
     Change, ClusterView, Dcs, DcsError, Deadline, Freshness, Lsn, MemberData, MemberName, Status,
     Timing, boottime,
@@ -18,8 +18,7 @@ pub(super) async fn holder(dcs: &dyn Dcs) -> Option<String> {
     latest(dcs).await.leader.map(|leader| leader.name.0)
 }
 
-/// Proves DCS-T1, DCS-002: of 32 members that race for the leader lock exactly one gets it, and all
-/// see the same owner.
+/// Of 32 members that race for the leader lock exactly one gets it, and all see the same owner.
 pub async fn one_of_32_contenders_wins(harness: &dyn Harness) -> Outcome {
     let case = TestStore::healthy(harness).await;
     let mut members = Vec::new();
@@ -51,7 +50,7 @@ pub async fn one_of_32_contenders_wins(harness: &dyn Harness) -> Outcome {
 /// The lengths of a lease, in shortest ones, with which a test tries one after the other to renew a lease in time.
 const LEASES: [u32; 4] = [1, 2, 4, 7];
 
-/// Proves DCS-003, DCS-086 (a renewal is no change): the lock outlives three leases.
+/// The lock outlives three leases.
 pub async fn a_renewal_keeps_the_lock_and_wakes_no_member(harness: &dyn Harness) -> Outcome {
     for length in LEASES {
         if renewed_in_time(harness, length).await {
@@ -101,8 +100,7 @@ async fn renewed_in_time(harness: &dyn Harness, length: u32) -> bool {
     true
 }
 
-/// Proves DCS-003, DCS-004: a member that does not hold the lock gets `NotOwner` with the owner's
-/// name, and the key stays.
+/// A member that does not hold the lock gets `NotOwner` with the owner's name, and the key stays.
 pub async fn only_the_owner_renews_and_releases(harness: &dyn Harness) -> Outcome {
     let case = TestStore::healthy(harness).await;
     let (a, b) = case.pair().await;
@@ -121,7 +119,7 @@ pub async fn only_the_owner_renews_and_releases(harness: &dyn Harness) -> Outcom
     Ok(())
 }
 
-/// Proves DCS-T2: the lock is free not before the ttl, and not later than the ttl and the store's slack.
+/// The lock is free not before the ttl, and not later than the ttl and the store's slack.
 pub async fn an_abandoned_lock_is_free_after_ttl(harness: &dyn Harness) -> Outcome {
     let case = TestStore::quick(harness).await;
     let (a, b) = case.pair().await;
@@ -130,7 +128,7 @@ pub async fn an_abandoned_lock_is_free_after_ttl(harness: &dyn Harness) -> Outco
     a.acquire_leader(soon()).await.expect("a free lock");
     let (answered, began) = (boottime(), Instant::now());
     let mut held = answered;
-    let end = Deadline::in_ms(PATIENCE_MS);
+    let end = Deadline::in_ms(WAIT_TIMEOUT_MS);
     loop {
         let now = boottime();
         if holder(&*b).await.is_none() {
@@ -155,7 +153,7 @@ pub async fn an_abandoned_lock_is_free_after_ttl(harness: &dyn Harness) -> Outco
     Ok(())
 }
 
-/// Proves DCS-380: the lock has only a name, and yet it is given to one process.
+/// The lock has only a name, and yet it is given to one process.
 pub async fn one_of_two_namesakes_wins(harness: &dyn Harness) -> Outcome {
     let case = TestStore::healthy(harness).await;
     let (first, second) = (case.member("a").await, case.member("a").await);
@@ -171,8 +169,8 @@ pub async fn one_of_two_namesakes_wins(harness: &dyn Harness) -> Outcome {
     Ok(())
 }
 
-/// Proves DCS-003 (re-bound to a new lease): after an agent restart under the same name, the member
-/// keeps its lock beyond the lease from before the restart.
+/// After an agent restart under the same name, the member keeps its lock beyond the lease from
+/// before the restart.
 pub async fn a_restarted_owner_renews_on_its_new_lease(harness: &dyn Harness) -> Outcome {
     for length in LEASES {
         if restarted_in_time(harness, length).await {
@@ -216,8 +214,7 @@ async fn restarted_in_time(harness: &dyn Harness, length: u32) -> bool {
     true
 }
 
-/// Proves DCS-T13 (second half), DCS-004: a member that sees the lock free also sees the last
-/// status.
+/// A member that sees the lock free also sees the last status.
 pub async fn release_shows_the_status_before_the_delete(harness: &dyn Harness) -> Outcome {
     let case = TestStore::healthy(harness).await;
     let (a, b) = case.pair().await;
@@ -239,7 +236,7 @@ pub async fn release_shows_the_status_before_the_delete(harness: &dyn Harness) -
     Ok(())
 }
 
-/// Proves DCS-T13 (first half).
+/// The first attempt after a release wins.
 pub async fn a_pending_acquire_wins_after_a_release(harness: &dyn Harness) -> Outcome {
     let case = TestStore::healthy(harness).await;
     let (a, b) = case.pair().await;
@@ -254,8 +251,8 @@ pub async fn a_pending_acquire_wins_after_a_release(harness: &dyn Harness) -> Ou
     Ok(())
 }
 
-/// Proves DCS-370, DCS-371: a revocation succeeds only for the present version, which a rewrite changes. The former owner
-/// takes a free lock back, and leaves that of a successor alone.
+/// A revocation succeeds only for the present version, which a rewrite changes. The former owner takes a free lock
+/// back, and leaves that of a successor alone.
 pub async fn a_rewrite_defeats_a_revocation(harness: &dyn Harness) -> Outcome {
     let case = TestStore::healthy(harness).await;
     let (a, b) = case.pair().await;
@@ -281,7 +278,7 @@ pub async fn a_rewrite_defeats_a_revocation(harness: &dyn Harness) -> Outcome {
     Ok(())
 }
 
-/// Proves DCS-005.
+/// After a bootstrap the lock is taken whoever holds it.
 pub async fn take_leader_overrides(harness: &dyn Harness) -> Outcome {
     let case = TestStore::healthy(harness).await;
     let a = case.member("a").await;
@@ -292,7 +289,7 @@ pub async fn take_leader_overrides(harness: &dyn Harness) -> Outcome {
     Ok(())
 }
 
-/// Proves DCS-T3 (no other member took the lock), DCS-035.
+/// The lease is destroyed under its owner, whose next renewal creates the key again.
 pub async fn a_lost_lease_is_replaced_if_the_lock_is_free(harness: &dyn Harness) -> Outcome {
     let case = TestStore::healthy(harness).await;
     let (a, b) = case.pair().await;
@@ -309,7 +306,7 @@ pub async fn a_lost_lease_is_replaced_if_the_lock_is_free(harness: &dyn Harness)
     Ok(())
 }
 
-/// Proves DCS-T3 (another member took it): there are never two owners.
+/// There are never two owners.
 pub async fn a_lost_lease_loses_the_lock_to_another_member(harness: &dyn Harness) -> Outcome {
     let case = TestStore::healthy(harness).await;
     let (a, b) = case.pair().await;
@@ -326,7 +323,7 @@ pub async fn a_lost_lease_loses_the_lock_to_another_member(harness: &dyn Harness
     Ok(())
 }
 
-/// Proves DCS-T7, DCS-019, CFG-345: the lock is never free, and the new ttl takes effect.
+/// The lock is never free, and the new ttl takes effect.
 pub async fn a_new_ttl_keeps_the_lock(harness: &dyn Harness) -> Outcome {
     let case = TestStore::quick(harness).await;
     let (a, b) = case.pair().await;
@@ -344,7 +341,7 @@ pub async fn a_new_ttl_keeps_the_lock(harness: &dyn Harness) -> Outcome {
     Ok(())
 }
 
-/// Proves the contract of [`Dcs`] for a dropped future.
+/// A dropped future leaks nothing, as [`Dcs`] promises.
 pub async fn dropped_calls_leave_a_working_handle(harness: &dyn Harness) -> Outcome {
     let case = TestStore::healthy(harness).await;
     let (a, b) = case.pair().await;

@@ -52,7 +52,7 @@ async fn the_lock_is_whole(a: &dyn Dcs, b: &dyn Dcs) {
     assert_eq!(holder(b).await.as_deref(), Some("a"));
 }
 
-/// Proves DCS-T4 (SIGSTOP), DCS-301, INV-31.
+/// A frozen store never answers that the lock is lost or free. (INV-31)
 pub async fn a_paused_store_is_unreachable(harness: &dyn Harness) -> Outcome {
     let case = TestStore::faulty(harness).await;
     let (a, b) = case.pair().await;
@@ -65,8 +65,7 @@ pub async fn a_paused_store_is_unreachable(harness: &dyn Harness) -> Outcome {
     Ok(())
 }
 
-/// Proves DCS-T4 (refused), DCS-042, DCS-139 (no call waits beyond its deadline for a connection)
-/// and the store's own promise: acknowledged writes survive.
+/// No call waits beyond its deadline for a refused connection, and acknowledged writes survive the outage.
 pub async fn a_dead_store_is_unreachable_and_returns(harness: &dyn Harness) -> Outcome {
     let case = TestStore::faulty(harness).await;
     let (a, b) = case.pair().await;
@@ -84,9 +83,8 @@ pub async fn a_dead_store_is_unreachable_and_returns(harness: &dyn Harness) -> O
     Ok(())
 }
 
-/// Proves DCS-T2, DCS-T4 and INV-31 for a store that is paused for longer than a lease lasts: it
-/// gives the lock to one of the members that ask afterwards, and to another one only after the
-/// first one's ttl.
+/// A store that was paused for longer than a lease lasts gives the lock to one of the members that ask
+/// afterwards, and to another one only after the first one's ttl. (INV-31)
 pub async fn a_pause_past_the_ttl_makes_no_second_owner(harness: &dyn Harness) -> Outcome {
     let case = TestStore {
         store: harness.fresh(super::Requirement::Faults).await,
@@ -130,7 +128,7 @@ pub async fn a_pause_past_the_ttl_makes_no_second_owner(harness: &dyn Harness) -
     Ok(())
 }
 
-/// Proves DCS-T4 (a partitioned minority) and DCS-047 (no quorum).
+/// A server that is cut off from the majority confirms no read and no write.
 pub async fn without_quorum_nothing_is_promised(harness: &dyn Harness) -> Outcome {
     let case = TestStore::faulty(harness).await;
     let (a, b) = case.pair().await;
@@ -143,7 +141,7 @@ pub async fn without_quorum_nothing_is_promised(harness: &dyn Harness) -> Outcom
     Ok(())
 }
 
-/// Proves DCS-301 for deadlines that cannot be met.
+/// A call returns by its deadline even if no answer can arrive in that time.
 pub async fn a_short_deadline_is_kept(harness: &dyn Harness) -> Outcome {
     let case = TestStore::healthy(harness).await;
     let (a, b) = case.pair().await;

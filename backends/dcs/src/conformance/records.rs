@@ -9,7 +9,7 @@ use crate::{
 use serde_json::{Map, Value};
 use std::time::Duration;
 
-/// The values of section 3 of docs/spec/dcs.md, as Patroni 4.1.5 stored them in a recorded run.
+/// This and the next values are as Patroni 4.1.5 stored them in a recorded run.
 const MEMBER: &str = r#"{"conn_url":"postgres://127.0.0.1:22433/postgres","api_url":"http://127.0.0.1:22009/patroni","state":"running","role":"replica","version":"4.1.5","tags":{"city":"K\u00f6ln"},"xlog_location":67108864,"replay_lsn":67108864,"receive_lsn":67108864,"replication_state":"streaming","timeline":1}"#;
 const STATUS: &str =
     r#"{"optime":50331744,"slots":{"pg1":50331744,"pg2":50331744},"retain_slots":["pg1","pg2"]}"#;
@@ -46,7 +46,7 @@ pub(super) async fn write_all(dcs: &dyn Dcs) {
     dcs.write_failsafe(&Failsafe::parse(FAILSAFE).expect("an object"), soon()).await.expect(what);
 }
 
-/// Proves DCS-001 (an absent prefix).
+/// An absent prefix is no error.
 pub async fn an_empty_store_is_the_empty_view(harness: &dyn Harness) -> Outcome {
     let case = TestStore::healthy(harness).await;
     let a = case.member("a").await;
@@ -56,8 +56,7 @@ pub async fn an_empty_store_is_the_empty_view(harness: &dyn Harness) -> Outcome 
     Ok(())
 }
 
-/// Proves DCS-001, DCS-007, DCS-009, DCS-010, DCS-011, DCS-012, DCS-014, DCS-015, DCS-016 and DCS-730 (every
-/// record is read as it was written).
+/// Every record is read as it was written.
 pub async fn every_record_comes_back(harness: &dyn Harness) -> Outcome {
     let case = TestStore::healthy(harness).await;
     let (a, b) = (case.member("pg2").await, case.member("b").await);
@@ -87,7 +86,7 @@ pub async fn every_record_comes_back(harness: &dyn Harness) -> Outcome {
     Ok(())
 }
 
-/// Proves DCS-T10 (flat stores): the bytes under each key are those of section 3.
+/// The bytes under each key are those that Patroni writes.
 pub async fn the_bytes_are_patronis(harness: &dyn Harness) -> Outcome {
     let case = TestStore::healthy(harness).await;
     let a = case.member("pg2").await;
@@ -150,7 +149,7 @@ fn version_of(view: &ClusterView, what: &str) -> Option<Version> {
     }
 }
 
-/// Proves DCS-T6, DCS-012, DCS-013, DCS-014, DCS-015, DCS-320, DCS-730, INV-25.
+/// A stale version is refused, and so is any version of an absent key. Zero is no wildcard. (INV-25)
 pub async fn compare_and_set_compares(harness: &dyn Harness) -> Outcome {
     let case = TestStore::healthy(harness).await;
     let (a, b) = case.pair().await;
@@ -186,7 +185,7 @@ pub async fn compare_and_set_compares(harness: &dyn Harness) -> Outcome {
     Ok(())
 }
 
-/// Proves DCS-006, DCS-007, DCS-008.
+/// Only one member creates `initialize`; it can then be overwritten and deleted.
 pub async fn initialize_is_a_race(harness: &dyn Harness) -> Outcome {
     let case = TestStore::healthy(harness).await;
     let mut members = Vec::new();
@@ -212,7 +211,7 @@ pub async fn initialize_is_a_race(harness: &dyn Harness) -> Outcome {
     Ok(())
 }
 
-/// Proves DCS-012: of many writers with the same version exactly one succeeds.
+/// Of many writers with the same version exactly one succeeds.
 pub async fn one_of_many_writers_wins_a_version(harness: &dyn Harness) -> Outcome {
     let case = TestStore::healthy(harness).await;
     let mut members = Vec::new();
@@ -235,8 +234,8 @@ pub async fn one_of_many_writers_wins_a_version(harness: &dyn Harness) -> Outcom
     Ok(())
 }
 
-/// Proves DCS-730, DCS-732: an unreadable `operation` can be replaced by its version. Of many writers with one version
-/// exactly one succeeds, also if the records beside it were written since.
+/// An unreadable `operation` can be replaced by its version. Of many writers with one version exactly one succeeds,
+/// also if the records beside it were written since.
 pub async fn an_operation_has_a_version_of_its_own(harness: &dyn Harness) -> Outcome {
     let case = TestStore::healthy(harness).await;
     let (a, b) = case.pair().await;
@@ -256,7 +255,7 @@ pub async fn an_operation_has_a_version_of_its_own(harness: &dyn Harness) -> Out
     Ok(())
 }
 
-/// Proves DCS-T12, DCS-051 … DCS-059.
+/// Unknown keys, unreadable values and Patroni's older forms do not hide the other records.
 pub async fn garbage_does_not_prevent_a_view(harness: &dyn Harness) -> Outcome {
     let case = TestStore::healthy(harness).await;
     let (a, b) = case.pair().await;
@@ -293,7 +292,7 @@ pub async fn garbage_does_not_prevent_a_view(harness: &dyn Harness) -> Outcome {
     Ok(())
 }
 
-/// Proves the promise of [`Freshness::Watched`]: a view has every write of its own member.
+/// A view read as [`Freshness::Watched`] has every write of its own member.
 pub async fn a_watched_view_has_my_own_writes(harness: &dyn Harness) -> Outcome {
     let case = TestStore::healthy(harness).await;
     let a = case.member("a").await;
@@ -320,7 +319,7 @@ pub async fn a_watched_view_has_my_own_writes(harness: &dyn Harness) -> Outcome 
     Ok(())
 }
 
-/// Proves the promise of [`Freshness::Watched`] for writes that end while the watch starts: the
+/// [`Freshness::Watched`] also shows the writes that end while the watch starts. The
 /// watch's first read lacks them, and that is no sign of a restored DCS.
 pub async fn a_starting_watch_hides_none_of_my_writes(harness: &dyn Harness) -> Outcome {
     let case = TestStore::healthy(harness).await;
@@ -343,8 +342,8 @@ pub async fn a_starting_watch_hides_none_of_my_writes(harness: &dyn Harness) -> 
     Ok(())
 }
 
-/// Proves DCS-010 (the condition): a leader writes `status` cycle after cycle, also across renewals. What it sends after
-/// its successor has written is refused.
+/// A leader writes `status` cycle after cycle, also across renewals. What it sends after its successor has written is
+/// refused.
 pub async fn a_former_leader_replaces_no_status(harness: &dyn Harness) -> Outcome {
     let case = TestStore::healthy(harness).await;
     let (a, b) = case.pair().await;
@@ -389,8 +388,8 @@ pub async fn a_watched_view_follows_the_others(harness: &dyn Harness) -> Outcome
     Ok(())
 }
 
-/// Proves DCS-091: after a refusal the DCS is read again, and the view shows the reason for the
-/// refusal, whatever the watch has delivered by then.
+/// After a refusal the DCS is read again, and the view shows the reason for the refusal, whatever
+/// the watch has delivered by then.
 pub async fn the_reason_of_a_refusal_is_in_the_next_view(harness: &dyn Harness) -> Outcome {
     let case = TestStore::healthy(harness).await;
     let (a, b) = case.pair().await;
@@ -411,7 +410,7 @@ pub async fn the_reason_of_a_refusal_is_in_the_next_view(harness: &dyn Harness) 
     Ok(())
 }
 
-/// Proves DCS-017, DCS-733 (the removal).
+/// The removal of a cluster includes the key `operation`.
 pub async fn delete_cluster_leaves_nothing(harness: &dyn Harness) -> Outcome {
     let case = TestStore::healthy(harness).await;
     let (a, b) = (case.member("pg2").await, case.member("b").await);
@@ -424,8 +423,8 @@ pub async fn delete_cluster_leaves_nothing(harness: &dyn Harness) -> Outcome {
     Ok(())
 }
 
-/// Proves DCS-082, DCS-090: the record exists as long as it is written again and again, comes back
-/// after its lease was lost, and vanishes if its member is silent for a ttl.
+/// The record exists as long as it is written again and again, comes back after its lease was lost,
+/// and vanishes if its member is silent for a ttl.
 pub async fn a_member_record_lives_on_the_lease(harness: &dyn Harness) -> Outcome {
     let mut case = TestStore::quick(harness).await;
     case.timing = Timing { loop_wait: 1, ..case.timing };

@@ -2,8 +2,8 @@
 //! faults. A [`ServerKind`] does what differs between the stores.
 
 use super::{
-    Fault, FaultTarget, Harness, Outcome, PATIENCE_MS, Requirement, Store, Summary,
-    TrafficDirection, Unsupported, run_all,
+    Fault, FaultTarget, Harness, Outcome, Requirement, Store, Summary, TrafficDirection,
+    Unsupported, WAIT_TIMEOUT_MS, run_all,
 };
 use crate::{CitusGroup, Dcs, Deadline, MemberName, Scope, Timing};
 use async_trait::async_trait;
@@ -27,7 +27,7 @@ pub trait ServerKind: Clone + Send + Sync + 'static {
     /// The number of servers.
     fn members(&self) -> usize;
 
-    /// Longest delay in milliseconds between the ttl and the end of a dead owner's key. (DCS-T2)
+    /// Longest delay in milliseconds between the ttl and the end of a dead owner's key.
     fn slack_ms(&self) -> u64;
 
     /// See [`Harness::lasting_ttl`].
@@ -180,7 +180,7 @@ struct Cluster<K: ServerKind> {
 impl<K: ServerKind> Cluster<K> {
     async fn one(&self, servers: &K::Servers, target: FaultTarget) -> usize {
         // An election may be under way.
-        let end = Deadline::in_ms(PATIENCE_MS);
+        let end = Deadline::in_ms(WAIT_TIMEOUT_MS);
         let leader = loop {
             if let Some(leader) = servers.leader().await {
                 break leader;

@@ -1,5 +1,4 @@
 //! Checks every call of every test: it must return by its deadline, whatever else the backend asks.
-//! (Proves HA-024, DCS-301)
 
 use crate::middleware::DcsMiddleware;
 use crate::{DcsError, Deadline, boottime};

@@ -1,7 +1,7 @@
 //! The stream of changes: every record wakes the members in time, after everything that interrupts
 //! a watch.
 
-use super::{Fault, Harness, Outcome, PATIENCE_MS, TestStore, soon, until};
+use super::{Fault, Harness, Outcome, TestStore, WAIT_TIMEOUT_MS, soon, until};
 use crate::{
     Change, Dcs, Deadline, Expect, Failover, Failsafe, Freshness, History, HistoryEntry, Lsn,
     MemberData, Status, SyncState, Timeline, boottime,
@@ -78,7 +78,7 @@ fn drain(wakes: &mut Wakes) -> Vec<Change> {
 
 /// Waits for this change or for `Everything`; false if neither arrives.
 async fn woken_by(wakes: &mut Wakes, what: &Change) -> bool {
-    let end = Deadline::in_ms(PATIENCE_MS);
+    let end = Deadline::in_ms(WAIT_TIMEOUT_MS);
     while let Ok(next) = tokio::time::timeout(end.left(), wakes.next()).await {
         let change = next.expect("the stream never ends");
         if change == *what || change == Change::Everything {
@@ -90,7 +90,7 @@ async fn woken_by(wakes: &mut Wakes, what: &Change) -> bool {
 
 /// Returns when the stream has proved that it delivers, and is quiet.
 pub(super) async fn standing(writer: &dyn Dcs, wakes: &mut Wakes) {
-    let end = Deadline::in_ms(PATIENCE_MS);
+    let end = Deadline::in_ms(WAIT_TIMEOUT_MS);
     let mut delivery = Duration::ZERO;
     for n in 1.. {
         touch(writer, &Change::History, n).await;
@@ -113,7 +113,7 @@ pub(super) async fn standing(writer: &dyn Dcs, wakes: &mut Wakes) {
     while tokio::time::timeout(quiet, wakes.next()).await.is_ok() {}
 }
 
-/// Proves DCS-731.
+/// A write of `operation` is reported as [`crate::Change::Config`].
 pub async fn an_operation_wakes_as_the_configuration_does(harness: &dyn Harness) -> Outcome {
     let case = TestStore::healthy(harness).await;
     let (a, b) = case.pair().await;
@@ -129,8 +129,7 @@ pub async fn an_operation_wakes_as_the_configuration_does(harness: &dyn Harness)
     Ok(())
 }
 
-/// Proves DCS-T9, DCS-018, DCS-304, HA-300: every record of the matrix wakes the members, whether
-/// another member wrote it or this one.
+/// Every record wakes the members, whether another member wrote it or this one.
 ///
 /// The limit is for the store, not for the scheduler of a busy machine: of ten writes of each record one must wake
 /// within 100 ms, or within ten times what the fastest write takes. All must arrive.
@@ -174,7 +173,7 @@ pub async fn every_record_wakes(harness: &dyn Harness) -> Outcome {
     Ok(())
 }
 
-/// Proves DCS-009, DCS-010, DCS-011: an idle cluster writes nothing.
+/// An idle cluster writes nothing.
 pub async fn equal_values_are_not_written(harness: &dyn Harness) -> Outcome {
     let case = TestStore::healthy(harness).await;
     let (a, b) = case.pair().await;
@@ -213,7 +212,7 @@ pub async fn every_stream_of_a_handle_wakes(harness: &dyn Harness) -> Outcome {
     Ok(())
 }
 
-/// Proves HA-300 (a deleted leader key starts a cycle at once) for an owner that died.
+/// The end of a dead owner's lock starts a cycle at once.
 pub async fn an_expired_lock_wakes(harness: &dyn Harness) -> Outcome {
     let case = TestStore::quick(harness).await;
     let (a, b) = case.pair().await;
@@ -234,8 +233,7 @@ pub async fn an_expired_lock_wakes(harness: &dyn Harness) -> Outcome {
     Ok(())
 }
 
-/// Proves DCS-210 as hathi does it: a member that sees no leader, and the leader itself, wait for
-/// events like all members.
+/// A member that sees no leader, and the leader itself, get events like all other members.
 pub async fn every_member_is_woken_whichever_leads(harness: &dyn Harness) -> Outcome {
     let case = TestStore::healthy(harness).await;
     let (a, b) = case.pair().await;
@@ -252,7 +250,7 @@ pub async fn every_member_is_woken_whichever_leads(harness: &dyn Harness) -> Out
     Ok(())
 }
 
-/// Proves that the stream is bounded: at most 256 changes wait, and none is lost without notice.
+/// At most 256 changes wait, and none is lost without notice.
 pub async fn a_slow_reader_is_bounded(harness: &dyn Harness) -> Outcome {
     let case = TestStore::healthy(harness).await;
     let (a, b) = case.pair().await;
@@ -263,7 +261,7 @@ pub async fn a_slow_reader_is_bounded(harness: &dyn Harness) -> Outcome {
     }
     touch(&*a, &Change::Config, 1).await;
     let mut seen = Vec::new();
-    let end = Deadline::in_ms(PATIENCE_MS);
+    let end = Deadline::in_ms(WAIT_TIMEOUT_MS);
     while !seen.contains(&Change::Everything) && !seen.contains(&Change::Config) {
         let next = tokio::time::timeout(end.left(), wakes.next()).await;
         seen.push(next.expect("a full stream still delivers").expect("the stream never ends"));
@@ -275,8 +273,7 @@ pub async fn a_slow_reader_is_bounded(harness: &dyn Harness) -> Outcome {
     Ok(())
 }
 
-/// Proves DCS-T9 and DCS-138 (a lost connection wakes): the stream survives a restart of the store,
-/// reports it, and delivers again.
+/// The stream survives a restart of the store, reports it, and delivers again.
 pub async fn a_watch_survives_restarts(harness: &dyn Harness) -> Outcome {
     let case = TestStore::faulty(harness).await;
     let (a, b) = case.pair().await;
@@ -295,7 +292,7 @@ pub async fn a_watch_survives_restarts(harness: &dyn Harness) -> Outcome {
     Ok(())
 }
 
-/// Proves DCS-T9 (compaction): the history from which a watch would resume is gone.
+/// The history from which a watch would resume is gone.
 pub async fn a_watch_survives_compaction(harness: &dyn Harness) -> Outcome {
     let case = TestStore::lossy(harness).await;
     let (a, b) = case.pair().await;
@@ -308,8 +305,8 @@ pub async fn a_watch_survives_compaction(harness: &dyn Harness) -> Outcome {
     Ok(())
 }
 
-/// Proves DCS-074 as hathi does it: if a store keeps its connections and sends nothing, the watch
-/// itself detects that within the ttl, and its copy is not used any more.
+/// If a store keeps its connections and sends nothing, the watch itself detects that within the ttl, and its
+/// copy is not used any more.
 pub async fn a_silent_watch_is_not_trusted(harness: &dyn Harness) -> Outcome {
     let case = TestStore::faulty(harness).await;
     let (a, b) = case.pair().await;

@@ -1,5 +1,5 @@
 //! Hedged requests: one request goes to several servers, for everything on which the leader lock
-//! depends. (DCS-302)
+//! depends.
 
 use crate::Deadline;
 use futures::StreamExt;
@@ -74,7 +74,7 @@ mod tests {
         (answer, asked.load(Ordering::SeqCst), (began.elapsed().as_secs() + 500) / 1000)
     }
 
-    /// Proves DCS-302: when further servers are asked, and which answer counts.
+    /// When further servers are asked, and which answer counts.
     #[tokio::test(start_paused = true)]
     async fn the_first_answer_counts() {
         const NEVER: (u64, bool) = (600, true);

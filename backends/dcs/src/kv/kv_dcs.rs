@@ -33,7 +33,7 @@ impl<S: KvStore> KvDcs<S> {
         self.watch_task.get_or_init(|| WatchTask::start(self.store.clone())).clone()
     }
 
-    /// Notes a refusal: the copy may be outdated. (DCS-091)
+    /// Notes a refusal: the copy may be outdated.
     fn record_refusal<T>(&self, result: Result<T, DcsError>) -> Result<T, DcsError> {
         if let Err(DcsError::Conflict { .. } | DcsError::NotOwner { .. }) = &result {
             self.store.own_writes().require_fresh_read();
@@ -58,7 +58,7 @@ impl<S: KvStore> KvDcs<S> {
     }
 }
 
-/// True if the view shows a cluster. The removal of a cluster leaves its Pods, and the key `history`. (DCS-791, HA-457)
+/// True if the view shows a cluster. The removal of a cluster leaves its Pods, and the key `history`.
 fn has_records(view: &ClusterView) -> bool {
     let records = ClusterView { history: History::default(), pending_pods: None, ..view.clone() };
     records != ClusterView::default()
@@ -165,7 +165,7 @@ impl<S: KvStore> Dcs for KvDcs<S> {
             Record::Member(_) => {
                 return self.store.set_member(value, by).await.map(|()| Version(0));
             }
-            // DCS-010, DCS-011
+            // The leader offers these records in every cycle, and an idle cluster must write nothing.
             Record::Status(_) | Record::Failsafe(_) if is_stored() => Ok(Version(0)),
             Record::Initialize("") if expect == Expect::Absent => {
                 self.store.begin_bootstrap(by).await.map(|()| Version(0))
@@ -184,7 +184,7 @@ impl<S: KvStore> Dcs for KvDcs<S> {
     }
 
     async fn delete_cluster(&self, by: Deadline) -> Result<(), DcsError> {
-        // The groups lie below the scope, and the operator has not seen them in its view. (DCS-793)
+        // The groups lie below the scope, and the operator has not seen them in its view.
         if self.store.scope().is_some_and(|scope| scope.group().is_none())
             && let Some(group) = self.load_groups(None, by).await?.into_keys().next()
         {

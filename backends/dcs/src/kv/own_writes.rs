@@ -38,7 +38,7 @@ pub struct OwnWrites<L> {
     /// This member's records as last written or read, for the time without a living copy.
     own_records: Mutex<HashMap<String, KeyValue<L>>>,
     own_keys: [String; 3],
-    /// The DCS refused a request, so the copy may be outdated. (DCS-091)
+    /// The DCS refused a request, so the copy may be outdated.
     needs_fresh_read: AtomicBool,
     /// Tells the watch to start again.
     watch_restart: Notify,

@@ -1,4 +1,4 @@
-//! The delays between the attempts of one call. (DCS-070)
+//! The delays between the attempts of one call.
 
 use crate::Deadline;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -44,7 +44,6 @@ fn jitter(pause: Duration) -> Duration {
 mod tests {
     use super::*;
 
-    /// Proves DCS-070.
     #[test]
     fn pauses_double_and_end_before_the_deadline() {
         let mut backoff = RetryBackoff::default();
@@ -59,7 +58,6 @@ mod tests {
         assert_eq!(backoff.next(Deadline::in_ms(6_000), wanted), None);
     }
 
-    /// Proves DCS-070.
     #[test]
     fn the_last_attempt_has_time_for_an_answer() {
         for (left_ms, longest_ms) in [(7_100, 6_850), (7_240, 6_990)] {

@@ -1,5 +1,4 @@
 //! The single lease or session of this process. It carries the leader key and this member's record.
-//! (DCS-082, DCS-112)
 
 use crate::{DcsError, Deadline, Millis, Timing, boottime};
 use parking_lot::Mutex;
@@ -29,7 +28,7 @@ impl<Id: Clone + PartialEq> StoreLease<Id> {
         self.state.lock().timing
     }
 
-    /// Changes the timing. A new ttl needs a new lease; the old one expires by itself. (DCS-083)
+    /// Changes the timing. A new ttl needs a new lease; the old one expires by itself.
     pub fn set_timing(&self, timing: Timing) {
         let mut state = self.state.lock();
         if state.timing.ttl != timing.ttl {
@@ -110,7 +109,6 @@ impl<Id: Clone + PartialEq> StoreLease<Id> {
 mod tests {
     use super::*;
 
-    /// Proves DCS-083, and that DCS-082 and DCS-112 save renewals.
     #[test]
     fn a_lease_is_kept_until_the_ttl_changes() {
         let timing = Timing { ttl: 30, loop_wait: 10, retry_timeout: 10 };

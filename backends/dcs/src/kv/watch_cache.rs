@@ -1,7 +1,7 @@
 //! The cluster as a living watch shows it, so that an idle member costs the DCS no reads.
 //!
 //! The copy is used only while the watch lives, and only once it has every write of this process.
-//! In every other case the DCS is asked. (DCS-084, [`crate::Freshness::Watched`])
+//! In every other case the DCS is asked. See [`crate::Freshness::Watched`].
 
 use crate::{
     Change, CitusGroup, ClusterView, ClusterViews, Deadline, GroupViews, Version, ViewBuilder,
@@ -133,7 +133,7 @@ pub fn view_of<L>(keys: &BTreeMap<String, KeyValue<L>>) -> ClusterView {
     builder.build()
 }
 
-/// Builds the view of each Citus group from keys such as `1/leader`. Other keys are ignored. (DCS-790)
+/// Builds the view of each Citus group from keys such as `1/leader`. Other keys are ignored.
 pub fn group_views_of<L>(keys: &BTreeMap<String, KeyValue<L>>) -> GroupViews {
     let mut builders = BTreeMap::<CitusGroup, ViewBuilder>::new();
     for (key, entry) in keys {
@@ -146,7 +146,7 @@ pub fn group_views_of<L>(keys: &BTreeMap<String, KeyValue<L>>) -> GroupViews {
     builders.into_iter().map(|(group, builder)| (group, builder.build())).collect()
 }
 
-/// Builds the view of each cluster from keys such as `shop/leader` and `demo/1/leader`. (DCS-798)
+/// Builds the view of each cluster from keys such as `shop/leader` and `demo/1/leader`.
 pub fn cluster_views_of<L>(keys: &BTreeMap<String, KeyValue<L>>) -> ClusterViews {
     let mut builders = BTreeMap::<_, ViewBuilder>::new();
     for (key, entry) in keys {
@@ -212,8 +212,8 @@ mod tests {
         assert!(copy.view(6, by).await.is_none());
     }
 
-    /// Proves DCS-091: a watch that neither shows the state of the DCS nor changes is detected; a watch that
-    /// changes is only late.
+    /// A watch that neither shows the state of the DCS nor changes is detected; a watch that changes is only
+    /// late.
     #[tokio::test]
     async fn a_stalled_copy_is_detected() {
         let copy = WatchCache::default();

@@ -7,22 +7,22 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 /// The value of `failover`: an operator's request. With `leader` it is a switchover, with only a
-/// candidate a manual failover, with neither it asks for nothing. (DCS-055)
+/// candidate a manual failover, with neither it asks for nothing.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Failover {
     /// The leader that should hand over.
     pub leader: Option<MemberName>,
     /// The member that should become leader; `None` for any eligible one.
     pub candidate: Option<MemberName>,
-    /// The site in which the next leader should be. It does not count beside a candidate. (HA-405)
+    /// The site in which the next leader should be. It does not count beside a candidate.
     pub site: Option<String>,
     /// Time at which the request takes effect; `None`: at once. An unreadable time is read as one long past,
-    /// which is removed as stale. (HA-070, HA-074)
+    /// which is removed as stale.
     pub scheduled_at: Option<DateTime<FixedOffset>>,
 }
 
 impl Failover {
-    /// Parses an object, or the old text `leader:candidate`; garbage asks for nothing. (DCS-055)
+    /// Parses an object, or the old text `leader:candidate`; garbage asks for nothing.
     pub fn parse(text: &str) -> Self {
         let name_of =
             |text: &str| Some(text.trim()).filter(|n| !n.is_empty()).map(MemberName::from);
@@ -50,7 +50,7 @@ impl Failover {
         }
     }
 
-    /// True if the record asks for nothing: it has no leader, candidate or site. (DCS-055)
+    /// True if the record asks for nothing: it has no leader, candidate or site.
     pub fn is_empty(&self) -> bool {
         self.leader.is_none() && self.candidate.is_none() && self.site.is_none()
     }
@@ -75,7 +75,6 @@ impl Failover {
 }
 
 /// Reads an unreadable time as one long past, which is removed as stale: it must not mean "now".
-/// (HA-070, HA-074)
 fn parse_scheduled_at(value: &Value) -> Option<DateTime<FixedOffset>> {
     match value {
         Value::Null => None,
@@ -96,7 +95,6 @@ fn long_past() -> DateTime<FixedOffset> {
 mod tests {
     use super::*;
 
-    /// Proves DCS-055, DCS-014 (the bytes).
     #[test]
     fn failover_is_read_and_written() {
         let wire = r#"{"leader":"pg2","member":"pg1","scheduled_at":"2026-11-23T20:42:16+00:00"}"#;
@@ -111,7 +109,6 @@ mod tests {
         assert_eq!((old.leader, old.candidate), (Some("pg1".into()), Some("pg2".into())));
     }
 
-    /// Proves HA-074 (an unreadable time is never "now").
     #[test]
     fn an_unreadable_schedule_is_long_past() {
         for (wire, at) in [

@@ -5,14 +5,13 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::collections::BTreeMap;
 
-/// The value of `failsafe`: the REST address of each member, by its name. (DCS-058)
+/// The value of `failsafe`: the REST address of each member, by its name.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Failsafe(pub BTreeMap<String, String>);
 
 impl Failsafe {
     /// Parses the value of the key; `None` if it is no object, and failsafe mode cannot use it.
-    /// (DCS-058)
     pub fn parse(text: &str) -> Option<Self> {
         let Ok(Value::Object(map)) = serde_json::from_str(text) else { return None };
         Some(Self(
@@ -22,7 +21,7 @@ impl Failsafe {
         ))
     }
 
-    /// True if the map keeps this member out of elections. An empty map excludes no member. (HA-092)
+    /// True if the map keeps this member out of elections. An empty map excludes no member.
     pub fn excludes(&self, member: &MemberName) -> bool {
         !self.0.is_empty() && !self.0.contains_key(member.as_str())
     }
@@ -37,7 +36,6 @@ impl Failsafe {
 mod tests {
     use super::*;
 
-    /// Proves DCS-058.
     #[test]
     fn failsafe_must_be_an_object() {
         let wire = r#"{"pg1":"http://h:1/patroni","pg2":"http://h:2/patroni"}"#;

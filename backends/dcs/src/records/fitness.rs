@@ -1,4 +1,4 @@
-//! What a member is fit for: to lead, to confirm commits, and to serve clients. (HA-970)
+//! What a member is fit for: to lead, to confirm commits, and to serve clients.
 //!
 //! The member record and `GET /patroni` carry the same value, and every reader asks it for an effect. So a new reason reaches
 //! the election, `/sync`, a switchover and the forecast together. A reason too many can cost the cluster its successor, and one
@@ -10,42 +10,42 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 wire_names! {
     /// A reason why a member is not fit for something. It has no free text, because each change of a record wakes all members.
     Unfit {
-        /// The operator's tags forbid it to lead. Only the tags carry this reason. (HA-089)
+        /// The operator's tags forbid it to lead. Only the tags carry this reason.
         Nofailover = "nofailover",
-        /// The guard could not stop a primary here. (HA-091)
+        /// The guard could not stop a primary here.
         Guard = "guard",
-        /// The watchdog is required and does not work. (HA-091)
+        /// The watchdog is required and does not work.
         Watchdog = "watchdog",
-        /// A write has taken longer than `primary_disk_timeout`. (HA-314)
+        /// A write has taken longer than `primary_disk_timeout`.
         DiskTimeout = "disk_timeout",
-        /// It does not know the dynamic configuration. (CFG-494)
+        /// It does not know the dynamic configuration.
         Configuration = "configuration",
-        /// Its data fail the gate, so it casts no vote either. (HA-371)
+        /// Its data fail the gate, so it casts no vote either.
         Ineligible = "ineligible",
-        /// It sorts text by other rules than the leader, whose indexes it has. (HA-975)
+        /// It sorts text by other rules than the leader, whose indexes it has.
         Collation = "collation",
         /// A reason that only a later version knows.
         #[default]
         Unknown = "unknown",
-        /// The operator's tags forbid it to be synchronous. Only the tags carry this reason. (HA-097)
+        /// The operator's tags forbid it to be synchronous. Only the tags carry this reason.
         Nosync = "nosync",
-        /// Its agent is about to stop this standby. (HA-197)
+        /// Its agent is about to stop this standby.
         Stopping = "stopping",
-        /// PostgreSQL assigns no more transaction IDs. (PG-991)
+        /// PostgreSQL assigns no more transaction IDs.
         Wraparound = "wraparound",
-        /// The data or the WAL are on a read-only file system. (PG-964)
+        /// The data or the WAL are on a read-only file system.
         ReadOnlyDisk = "read_only_disk",
-        /// PostgreSQL lets no new session in. A server that is only full or busy does not count. (HA-790)
+        /// PostgreSQL lets no new session in. A server that is only full or busy does not count.
         Sessions = "sessions",
-        /// A file system is almost full, and a promotion needs new files. (PG-620)
+        /// A file system is almost full, and a promotion needs new files.
         DiskSpace = "disk_space",
-        /// Clients would not find this member at the floating address. (HA-935)
+        /// Clients would not find this member at the floating address.
         FloatingAddress = "floating_address",
-        /// It differs from the leader in something that clients or backups need. (HA-975)
+        /// It differs from the leader in something that clients or backups need.
         Difference = "difference",
-        /// No other member can connect to its PostgreSQL. (HA-978)
+        /// No other member can connect to its PostgreSQL.
         Port = "port",
-        /// No file can be written in one of its directories. (HA-979)
+        /// No file can be written in one of its directories.
         DiskWrite = "disk_write",
     }
 }
@@ -97,7 +97,7 @@ impl Unfit {
 pub struct Fitness(u32);
 
 impl Fitness {
-    /// Checks that the member may take the leader lock. One that may not still votes, unless it is ineligible. (HA-460)
+    /// Checks that the member may take the leader lock. One that may not still votes, unless it is ineligible.
     pub fn to_lead(self) -> Result<(), Unfit> {
         self.check(&[Effect::CannotLead])
     }
@@ -112,7 +112,7 @@ impl Fitness {
         self.check(&[Effect::CannotServe])
     }
 
-    /// Checks that this standby would become a working primary. One that fails this check, but may lead, comes last. (HA-972)
+    /// Checks that this standby would become a working primary. One that fails this check, but may lead, comes last.
     pub fn to_take_over(self) -> Result<(), Unfit> {
         self.check(&[Effect::CannotLead, Effect::CannotServe, Effect::ComesLast])
     }
@@ -142,7 +142,7 @@ impl Fitness {
         Self(reasons.into_iter().fold(self.0, |bits, reason| bits | Self::from(reason).0))
     }
 
-    /// Removes the reasons that an operator overrules with a failover to this member. (HA-371, HA-975)
+    /// Removes the reasons that an operator overrules with a failover to this member.
     #[must_use]
     pub fn overruled(self) -> Self {
         self.without(Unfit::Ineligible).without(Unfit::Collation)
@@ -185,7 +185,6 @@ mod tests {
     use super::*;
     use crate::MemberData;
 
-    /// Proves HA-970 (the value).
     #[test]
     fn a_record_tells_what_its_member_is_fit_for() {
         // The reasons against leading, confirming, serving and taking over.

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::sync::Arc;
 
-/// One row of `history`: how a timeline ended. Old rows have only three fields. (HA-120)
+/// One row of `history`: how a timeline ended. Old rows have only three fields.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HistoryEntry {
     /// The timeline that ended.
@@ -21,7 +21,7 @@ pub struct HistoryEntry {
     pub new_leader: Option<MemberName>,
 }
 
-/// The value of `history`: the ended timelines of the cluster. (DCS-056)
+/// The value of `history`: the ended timelines of the cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct History {
     /// The timelines, the oldest first. All views share them until they change.
@@ -31,7 +31,7 @@ pub struct History {
 }
 
 impl History {
-    /// Parses the value of the key; rows that are no rows are left out. (DCS-056)
+    /// Parses the value of the key; rows that are no rows are left out.
     pub fn parse(text: &str) -> Self {
         let Ok(Value::Array(rows)) = serde_json::from_str(text) else { return Self::default() };
         let mut entries = Vec::with_capacity(rows.len());
@@ -51,14 +51,14 @@ impl History {
         Self { entries: entries.into(), readable: true }
     }
 
-    /// The cluster's current timeline: the one after the last row. `None`: the key holds no list. (HA-120)
+    /// The cluster's current timeline: the one after the last row. `None`: the key holds no list.
     pub fn cluster_timeline(&self) -> Option<Timeline> {
         let next = self.entries.last().map(|last| Timeline(last.timeline.0.saturating_add(1)));
         next.or(self.readable.then_some(Timeline(1)))
     }
 
-    /// The rows of promotions. A promotion that has passed over numbers is followed by one more row with the same position,
-    /// which only makes [`Self::cluster_timeline`] true, and is left out here. (HA-511)
+    /// The rows of promotions. A promotion that has passed over numbers is followed by one more row with the same
+    /// position, which only makes [`Self::cluster_timeline`] true, and is left out here.
     pub fn promotions(&self) -> &[HistoryEntry] {
         match &self.entries[..] {
             [rows @ .., last] if rows.last().is_some_and(|it| it.switch_lsn == last.switch_lsn) => {
@@ -97,7 +97,6 @@ impl History {
 mod tests {
     use super::*;
 
-    /// Proves DCS-056.
     #[test]
     fn history_gives_the_cluster_timeline() {
         let wire = r#"[[1,50332136,"no recovery target specified","2026-11-23T20:36:24.035490+00:00","pg2"],[2,5,"x"]]"#;

@@ -6,7 +6,7 @@ use serde_json::{Map, Value};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-/// The change of one parameter for which a restart is pending. (PG-243)
+/// The change of one parameter for which a restart is pending.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PendingChange {
     /// The value in force.
@@ -15,7 +15,7 @@ pub struct PendingChange {
     pub new_value: String,
 }
 
-/// How far a member is with the copy of another server's data. (PG-580)
+/// How far a member is with the copy of another server's data.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CopyProgress {
     /// The size of the databases' files that are there, in bytes.
@@ -31,7 +31,7 @@ pub struct CopyProgress {
     pub step: Option<CopyStep>,
 }
 
-/// A step of a delta copy. (PG-630)
+/// A step of a delta copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum CopyStep {
@@ -44,7 +44,7 @@ pub enum CopyStep {
 }
 
 /// The part of a member in the last planned change of the leader, as it measured it itself: what the old
-/// leader did before it released the lock, or what the next leader did afterwards. (REST-504)
+/// leader did before it released the lock, or what the next leader did afterwards.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct HandoverPart {
@@ -58,7 +58,7 @@ pub struct HandoverPart {
     pub steps_ms: BTreeMap<String, u64>,
 }
 
-/// The announcement of a planned change of the leader. (REST-500)
+/// The announcement of a planned change of the leader.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HandoverAnnouncement {
     /// Unique among the changes of this cluster.
@@ -69,25 +69,25 @@ pub struct HandoverAnnouncement {
     pub at: String,
 }
 
-/// What a member does before a planned stop, while its PostgreSQL still serves. (HA-825)
+/// What a member does before a planned stop, while its PostgreSQL still serves.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Preparation {
     /// On the leader: what it waits for, in words for an operator.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub behind: Vec<String>,
-    /// On the leader: the standbys whose replay it waits for. (HA-824)
+    /// On the leader: the standbys whose replay it waits for.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub standbys: Vec<MemberName>,
-    /// On the leader: why it has given up a switchover a moment ago. (REST-795)
+    /// On the leader: why it has given up a switchover a moment ago.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub refusal: Option<String>,
-    /// On a standby: it asks the leader for a checkpoint after this position. (HA-829)
+    /// On a standby: it asks the leader for a checkpoint after this position.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub checkpoint_after: Option<Lsn>,
 }
 
-/// The part of a member in fast failover. A member writes it unless `fast_failover` is off. (HA-420)
+/// The part of a member in fast failover. A member writes it unless `fast_failover` is off.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct FastFailoverRecord {
@@ -96,7 +96,7 @@ pub struct FastFailoverRecord {
     pub obstacle: Option<String>,
 }
 
-/// A voter of an external store, as the leader has last seen it. (DCS-785)
+/// A voter of an external store, as the leader has last seen it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExternalVoter {
     /// The name of the member whose machine it shares, or else its own.
@@ -106,7 +106,7 @@ pub struct ExternalVoter {
     pub is_down: bool,
 }
 
-/// The members to whose ports another one cannot connect, although they live. (HA-978)
+/// The members to whose ports another one cannot connect, although they live.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ClosedPorts {
@@ -122,7 +122,7 @@ impl ClosedPorts {
     }
 }
 
-/// Tells an agent from another one with the same name. A restarted agent has the same value. (HA-440)
+/// Tells an agent from another one with the same name. A restarted agent has the same value.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AgentId {
     /// The place of the data directory. It outlasts a reboot and a new copy of the data, and a copy of the files has another.
@@ -131,7 +131,7 @@ pub struct AgentId {
     pub mount: String,
 }
 
-/// The value of `members/<name>`, its fields in the order in which they are written. (HA-121)
+/// The value of `members/<name>`, its fields in the order in which they are written.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct MemberData {
@@ -147,17 +147,18 @@ pub struct MemberData {
     /// The role of the member's PostgreSQL.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub role: Option<Role>,
-    /// The member's Patroni version: dotted integers, at least 4.0.0 for hathi. (DCS-060, REST-350)
+    /// The member's Patroni version: dotted integers, at least 4.0.0 for hathi. Patroni takes a leader with a lower
+    /// one for a leader that keeps no slots for absent members.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub version: Option<String>,
-    /// The place where the member runs, such as a data centre. (CFG-580)
+    /// The place where the member runs, such as a data centre.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub site: Option<String>,
     /// The address of a connection pool or proxy in front of this PostgreSQL, if configured.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub proxy_url: Option<String>,
-    /// `Some(false)` from a promotion until its checkpoint is complete, and always on a standby leader
-    /// (HA-117); never written as true.
+    /// `Some(false)` from a promotion until its checkpoint is complete, and always on a standby
+    /// leader; never written as true.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub checkpoint_after_promote: Option<bool>,
     /// The member's tags, from its configuration.
@@ -166,7 +167,7 @@ pub struct MemberData {
     /// A changed parameter takes effect only after a restart.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub pending_restart: bool,
-    /// The parameters that need the restart, by name. (PG-243)
+    /// The parameters that need the restart, by name.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub pending_restart_reason: BTreeMap<String, PendingChange>,
     /// The WAL position: on a primary the written one, on a standby the last one received or
@@ -188,91 +189,90 @@ pub struct MemberData {
     /// The accepted restart request, as Patroni stores it. This crate only reads and shows it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub scheduled_restart: Option<Value>,
-    /// Only hathi writes this: the member has seen newer records than the DCS has now. (HA-451)
+    /// Only hathi writes this: the member has seen newer records than the DCS has now.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub outdated_records: bool,
     /// The member has observed that the cluster is paused.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub pause: bool,
     /// Only hathi writes this: the member supports a `ttl` below Patroni's minimum. Written if the
-    /// dynamic configuration asks for such a `ttl`. (HA-324)
+    /// dynamic configuration asks for such a `ttl`.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub short_ttl: bool,
-    /// Only hathi writes this: what the agent has found against this member. Readers use [`Self::fitness`], which adds the
-    /// tags. (HA-970)
+    /// Only hathi writes this: what the agent has found against this member. Readers use [`Self::fitness`], which adds
+    /// the tags.
     #[serde(skip_serializing_if = "Fitness::is_fit")]
     pub unfit: Fitness,
-    /// Only hathi writes this: the hash of `GET /profile`. A standby without it has not been compared with a leader. (HA-976)
+    /// Only hathi writes this: the hash of `GET /profile`. A standby without it has not been compared with a leader.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub profile: Option<u32>,
-    /// Only hathi writes this: the replay of this standby is paused, so it connects to no other primary. (HA-849)
+    /// Only hathi writes this: the replay of this standby is paused, so it connects to no other primary.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub replay_paused: bool,
     /// Only hathi writes this: the `recovery_min_apply_delay` of a standby that does not stream, because it has yet to
-    /// replay the WAL that it has. (HA-612)
+    /// replay the WAL that it has.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub awaited_delay: Option<String>,
-    /// Only hathi writes this: the members that should stream from this one, and neither do nor answer. (HA-900)
+    /// Only hathi writes this: the members that should stream from this one, and neither do nor answer.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub silent_members: Vec<MemberName>,
-    /// Only hathi writes this, on the leader: the voters of an external store that tells them. (HA-902)
+    /// Only hathi writes this, on the leader: the voters of an external store that tells them.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub store_voters: Vec<ExternalVoter>,
-    /// Only hathi writes this: the floating address in the member's configuration. (HA-930)
+    /// Only hathi writes this: the floating address in the member's configuration.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub floating_address: Option<IpAddr>,
-    /// Only hathi writes this: an interface of the member's machine has that address. (HA-930)
+    /// Only hathi writes this: an interface of the member's machine has that address.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub holds_floating_address: bool,
     /// Only hathi writes this, on a primary: members whose name another standby uses as well. These
-    /// members stream from the primary under an alias. (HA-341)
+    /// members stream from the primary under an alias.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub namesakes: Vec<MemberName>,
     /// Only hathi writes this: the members with a record whose REST API this member has repeatedly failed to use
-    /// as an election would, or on the leader as failsafe mode would. (HA-781)
+    /// as an election would, or on the leader as failsafe mode would.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub unreachable_members: Vec<MemberName>,
     /// Only hathi writes this: the same for the other ports.
     #[serde(skip_serializing_if = "ClosedPorts::is_empty")]
     pub closed_ports: ClosedPorts,
     /// Only hathi writes this: the round trip in milliseconds to each member that is too distant for the rounds of
-    /// `fast_failover_timeout`. (HA-783)
+    /// `fast_failover_timeout`.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub round_trips: BTreeMap<MemberName, u64>,
     /// Only hathi writes this: the process for which the stop of this member's PostgreSQL is
-    /// waiting, or what keeps PostgreSQL from starting. (PG-520, HA-350, HA-351)
+    /// waiting, or what keeps PostgreSQL from starting.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub waits_for: Option<String>,
     /// Only hathi writes this: the failover slots with which consumers can continue on this member.
-    /// (PG-574)
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub failover_slots: Vec<String>,
     /// Only hathi writes this: the member is about to restart, or restarts, to copy logical slots.
-    /// The others wait. (PG-458)
+    /// The others wait.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub copies_slots: bool,
-    /// Only hathi writes this, while the member copies the data of another one. (PG-580)
+    /// Only hathi writes this, while the member copies the data of another one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub copy_progress: Option<CopyProgress>,
-    /// Only hathi writes this: its part in the last planned change of the leader. (REST-504)
+    /// Only hathi writes this: its part in the last planned change of the leader.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub handover: Option<HandoverPart>,
-    /// Only hathi writes this, while the member prepares a planned stop. (HA-825)
+    /// Only hathi writes this, while the member prepares a planned stop.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub preparation: Option<Preparation>,
-    /// Only hathi writes this: the member takes part in fast failover. (HA-420)
+    /// Only hathi writes this: the member takes part in fast failover.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub fast_failover: Option<FastFailoverRecord>,
-    /// Only hathi writes this: the agent that has written the record. (HA-440)
+    /// Only hathi writes this: the agent that has written the record.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub agent: Option<AgentId>,
-    /// Only hathi writes this, on Kubernetes: the revision of the StatefulSet from which the Pod was made. (HA-474)
+    /// Only hathi writes this, on Kubernetes: the revision of the StatefulSet from which the Pod was made.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub revision: Option<String>,
 }
 
 impl MemberData {
-    /// Parses the value of the key; a field of the wrong type counts as absent. (DCS-051)
+    /// Parses the value of the key; a field of the wrong type counts as absent.
     pub fn parse(text: &str) -> Self {
         let Ok(Value::Object(mut map)) = serde_json::from_str(text) else { return Self::default() };
         let role = map.get("role").and_then(Value::as_str).and_then(Role::from_wire);
@@ -293,14 +293,13 @@ impl MemberData {
     }
 
     /// True if Python would treat the tag's value as true: `"false"` is true, `0` and `""` are not.
-    /// (CFG-024)
     pub fn tag_is_truthy(&self, name: &str) -> bool {
         self.tags.get(name).is_some_and(is_truthy)
     }
 
-    /// Returns what this member is fit for, by its agent's word and by the operator's tags. (HA-970)
+    /// Returns what this member is fit for, by its agent's word and by the operator's tags.
     pub fn fitness(&self) -> Fitness {
-        // Patroni does not mark its withdrawal, so the two tags that it writes for one are taken for one. (HA-197)
+        // Patroni does not mark its withdrawal, so the two tags that it writes for one are taken for one.
         let is_stopping = self.unfit.has(Unfit::Stopping)
             || self.agent.is_none() && self.tag_is_truthy("nosync") && self.sync_priority() == 0;
         let nosync = if is_stopping { Unfit::Stopping } else { Unfit::Nosync };
@@ -314,19 +313,19 @@ impl MemberData {
         self.replication_state.as_deref() == Some("streaming")
     }
 
-    /// True if the operator does not want this member to lead. [`Self::fitness`] tells whether it can. The boolean tag takes
-    /// precedence over the priority. (HA-089, CFG-150)
+    /// True if the operator does not want this member to lead. [`Self::fitness`] tells whether it can. The boolean tag
+    /// takes precedence over the priority.
     pub fn nofailover(&self) -> bool {
         self.is_excluded("nofailover", self.failover_priority())
     }
 
-    /// The `failover_priority` tag; 1 when unset or unreadable. (CFG-151)
+    /// The `failover_priority` tag; 1 when unset or unreadable.
     pub fn failover_priority(&self) -> i64 {
         self.priority("failover_priority")
     }
 
     /// The `sync_priority` tag; 1 when unset or unreadable. It orders the members that may be
-    /// synchronous. (CFG-152)
+    /// synchronous.
     pub fn sync_priority(&self) -> i64 {
         self.priority("sync_priority")
     }
@@ -366,7 +365,6 @@ impl MemberData {
 mod tests {
     use super::*;
 
-    /// Proves HA-121 (the order of fields), DCS-009 (the bytes).
     #[test]
     fn a_member_reads_and_writes_the_same_bytes() {
         for wire in [
@@ -382,7 +380,6 @@ mod tests {
         }
     }
 
-    /// Proves DCS-051.
     #[test]
     fn garbage_in_a_member_is_empty_data() {
         for garbage in ["", "[]", "nonsense", "3", "null"] {
@@ -396,7 +393,6 @@ mod tests {
         assert_eq!(odd, MemberData { pause: true, ..MemberData::default() });
     }
 
-    /// Proves DCS-785.
     #[test]
     fn the_findings_of_the_leader_are_read_as_they_are_written() {
         let text = concat!(
@@ -406,7 +402,6 @@ mod tests {
         assert_eq!(MemberData::parse(text).to_wire(), text);
     }
 
-    /// Proves HA-089 (the tags), CFG-150, CFG-151, CFG-152.
     #[test]
     fn the_boolean_tag_wins_over_the_priority() {
         for (tags, nofailover) in [

@@ -7,7 +7,7 @@ use crate::MemberName;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
-/// The entry of one removed member. (CFG-740)
+/// The entry of one removed member.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Removal {
     /// The time of the removal, for the operator.
@@ -56,7 +56,6 @@ mod tests {
         builder.build()
     }
 
-    /// Proves CFG-740, HA-710.
     #[test]
     fn a_removed_member_is_left_out_unless_it_leads_or_runs_patroni() {
         let (mut entries, name) = (Map::new(), MemberName::from("db-2"));

@@ -44,7 +44,7 @@ macro_rules! wire_names {
 pub(super) use wire_names;
 
 wire_names! {
-    /// The state of one PostgreSQL, in the order of its metric index. (PG-001, REST-121)
+    /// The state of one PostgreSQL, in the order of its metric index.
     State {
         /// `initdb` is running.
         Initdb = "initializing new cluster",
@@ -81,7 +81,7 @@ wire_names! {
 }
 
 wire_names! {
-    /// The role of a member's PostgreSQL in the cluster. (PG-002)
+    /// The role of a member's PostgreSQL in the cluster.
     Role {
         /// The server that accepts writes.
         Primary = "primary",
@@ -144,7 +144,7 @@ impl State {
         }
     }
 
-    /// The value of the metric `patroni_postgres_state`; it never changes. (REST-121)
+    /// The value of the metric `patroni_postgres_state`; it never changes.
     pub fn metric_index(self) -> i64 {
         Self::ALL.iter().position(|state| *state == self).map_or(-1, |at| at as i64)
     }
@@ -152,7 +152,7 @@ impl State {
 
 impl Role {
     /// The role with this spelling; `None` for an unknown one. `master` is what members before
-    /// Patroni 4 wrote. (PG-002)
+    /// Patroni 4 wrote.
     pub fn from_wire(text: &str) -> Option<Self> {
         if text == "master" {
             return Some(Self::Primary);
@@ -165,7 +165,6 @@ impl Role {
 mod tests {
     use super::*;
 
-    /// Proves PG-001, PG-002, REST-121.
     #[test]
     fn states_and_roles_keep_their_spelling_and_index() {
         assert_eq!(State::from_wire("creating replica"), Some(State::CreatingReplica));

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::collections::BTreeMap;
 
-/// The commits of the primary that wait for its synchronous standbys, by the values in force there. (HA-570)
+/// The commits of the primary that wait for its synchronous standbys, by the values in force there.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum SynchronousCommits {
@@ -17,8 +17,7 @@ pub enum SynchronousCommits {
     Off,
 }
 
-/// The value of `status`: the leader's WAL position and the positions of the slots. (DCS-057,
-/// HA-066)
+/// The value of `status`: the leader's WAL position and the positions of the slots.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Status {
@@ -28,24 +27,23 @@ pub struct Status {
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub slots: BTreeMap<String, Lsn>,
     /// The names of member slots to keep: each until `member_slots_ttl` after its member was last seen.
-    /// (DCS-061)
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub retain_slots: Vec<String>,
-    /// The site of the leader that wrote this record. (HA-404)
+    /// The site of the leader that wrote this record.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub current_site: Option<String>,
-    /// Only hathi writes this, and only with archiving: each segment that ends before this position is archived. (HA-740)
+    /// Only hathi writes this, and only with archiving: each segment that ends before this position is archived.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub archived: Option<Lsn>,
-    /// Only hathi writes this, and only with synchronous replication. It describes the commits up to `optime`. (HA-570)
+    /// Only hathi writes this, and only with synchronous replication. It describes the commits up to `optime`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub synchronous_commits: Option<SynchronousCommits>,
-    /// Only hathi writes this, and only until `history` has reached that timeline. (HA-510)
+    /// Only hathi writes this, and only until `history` has reached that timeline.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub reservation: Option<Reservation>,
 }
 
-/// The number of a timeline that the owner of the leader lock has taken before its promotion. (HA-510)
+/// The number of a timeline that the owner of the leader lock has taken before its promotion.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reservation {
     /// The number.
@@ -63,18 +61,17 @@ pub struct Reservation {
 
 impl Status {
     /// True if the leader has said that all its commits wait. Otherwise `/sync` does not show what a failover loses.
-    /// (HA-461, HA-570)
     pub fn do_commits_wait(&self) -> bool {
         self.synchronous_commits == Some(SynchronousCommits::All)
     }
 
-    /// False if the leader has said that a missing standby holds up none of its ordinary commits. (HA-570)
+    /// False if the leader has said that a missing standby holds up none of its ordinary commits.
     pub fn may_commits_wait(&self) -> bool {
         self.synchronous_commits != Some(SynchronousCommits::Off)
     }
 
     /// Parses an object, or the bare integer of old members. The inner maps may be JSON text
-    /// themselves. (DCS-057)
+    /// themselves.
     pub fn parse(text: &str) -> Self {
         let unpack = |value: Option<&Value>| match value {
             Some(Value::String(inner)) => serde_json::from_str(inner).ok(),
@@ -134,7 +131,6 @@ impl Status {
 mod tests {
     use super::*;
 
-    /// Proves HA-570 (what a missing or an unknown value means).
     #[test]
     fn only_a_known_value_says_whether_commits_wait() {
         for (value, expected) in [
@@ -150,7 +146,6 @@ mod tests {
         }
     }
 
-    /// Proves DCS-057.
     #[test]
     fn status_is_read_in_all_its_forms() {
         let wire = r#"{"optime":50331744,"slots":{"pg1":1,"pg2":2},"retain_slots":["pg1","pg2"],"current_site":"dc1"}"#;

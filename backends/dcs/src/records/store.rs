@@ -3,7 +3,7 @@
 use crate::{MemberName, json};
 use serde::{Deserialize, Serialize};
 
-/// The value of `store`. (DCS-340)
+/// The value of `store`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct StoreRecord {
@@ -67,7 +67,7 @@ impl std::fmt::Display for Voters {
         match self.failures_survived() {
             None => f.write_str("that is no majority"),
             Some(0) => f.write_str("the next failure stops writes"),
-            // The cluster may survive fewer failures than its store. (CTL-787)
+            // The cluster may survive fewer failures than its store.
             Some(1) => f.write_str("the store has one to spare"),
             Some(count) => write!(f, "the store has {count} to spare"),
         }
@@ -111,7 +111,7 @@ impl StoreRecord {
         gone.map(|server| server.name.as_str()).collect()
     }
 
-    /// True if the member of this name is gone or removed. Its record may last for another ttl. (CTL-722, CTL-802)
+    /// True if the member of this name is gone or removed. Its record may last for another ttl.
     pub fn is_lost(&self, name: &MemberName) -> bool {
         self.removed.contains(name) || self.gone_names().contains(&name.as_str())
     }
@@ -127,7 +127,6 @@ impl StoreRecord {
 mod tests {
     use super::*;
 
-    /// Proves DCS-340, CTL-787.
     #[test]
     fn voters_are_counted_and_learners_are_not() {
         // V and L answer; v and l are gone.

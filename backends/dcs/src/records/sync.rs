@@ -4,8 +4,7 @@ use crate::{MemberName, json};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-/// The value of `sync`: the members that have every acknowledged commit. (DCS-054, section 12 of
-/// ha-loop.md)
+/// The value of `sync`: the members that have every acknowledged commit.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SyncState {
     /// The primary that wrote this record; `None` if synchronous replication is off.
@@ -17,7 +16,7 @@ pub struct SyncState {
 }
 
 impl SyncState {
-    /// Parses the value of the key; garbage is the empty record. (DCS-054)
+    /// Parses the value of the key; garbage is the empty record.
     pub fn parse(text: &str) -> Self {
         let Ok(Value::Object(map)) = serde_json::from_str(text) else { return Self::default() };
         let leader = map
@@ -55,13 +54,13 @@ impl SyncState {
     }
 
     /// True if the voters that are selected form a *blocking set*: without them the leader confirms no commit. That is
-    /// one voter in priority mode, and `quorum` + 1 voters in quorum mode. (HA-411)
+    /// one voter in priority mode, and `quorum` + 1 voters in quorum mode. Patroni can leave a `quorum` that is not
+    /// below the number of voters; no set is blocking then.
     pub fn is_blocking_set(&self, is_selected: impl Fn(&MemberName) -> bool) -> bool {
         self.voters.iter().filter(|voter| is_selected(voter)).count() as u64 > self.quorum
     }
 
     /// True if the record names this member as leader or voter. Upper and lower case are the same.
-    /// (section 12 of ha-loop.md)
     pub fn names(&self, member: &MemberName) -> bool {
         let same = |name: &MemberName| name.as_str().eq_ignore_ascii_case(member.as_str());
         self.leader.as_ref().is_some_and(same) || self.voters.iter().any(same)
@@ -72,7 +71,6 @@ impl SyncState {
 mod tests {
     use super::*;
 
-    /// Proves DCS-054.
     #[test]
     fn sync_is_read_and_written() {
         let wire = r#"{"leader":"pg1","quorum":0,"sync_standby":"pg2,pg3"}"#;

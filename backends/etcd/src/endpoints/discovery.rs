@@ -1,4 +1,4 @@
-//! Decides which list of servers to begin with, and when to begin again. (CFG-303, DCS-073)
+//! Decides which list of servers to begin with, and when to begin again.
 //!
 //! Without `srv` the list comes from the configuration. With `srv`, DNS is asked at the first use. DNS is
 //! asked again after as many servers were given up as it had named, if none answered in between. The known

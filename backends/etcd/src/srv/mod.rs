@@ -1,4 +1,4 @@
-//! Finds the etcd servers that DNS names. (CFG-303, DCS-073)
+//! Finds the etcd servers that DNS names.
 //!
 //! ```text
 //!  SRV records of six names, asked at once ── the first name with hosts ── hosts in order ── URLs

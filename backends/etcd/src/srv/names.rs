@@ -1,4 +1,4 @@
-//! The service names that are looked up, and the order in which their hosts are tried. (CFG-303)
+//! The service names that are looked up, and the order in which their hosts are tried.
 
 /// One of the service names under which etcd servers are announced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -95,7 +95,7 @@ mod tests {
         records.iter().map(|record| record.host.as_str()).collect::<Vec<_>>().join(" ")
     }
 
-    /// Proves CFG-303: the names, their order, the suffix, and which of them mean TLS.
+    /// The names, their order, the suffix, and which of them mean TLS.
     #[test]
     fn six_names_in_patronis_order() {
         let plain: Vec<_> = SERVICES.iter().map(|service| service.labelled(None)).collect();
@@ -125,7 +125,7 @@ mod tests {
         assert_eq!(Record::new(0, 0, "a.", 0), None, "no port");
     }
 
-    /// Proves CFG-303: priorities are kept, whatever is drawn. Weights decide between equal priorities.
+    /// Priorities are kept, whatever is drawn. Weights decide between equal priorities.
     #[test]
     fn priority_before_weight() {
         let records = || {

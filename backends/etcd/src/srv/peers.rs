@@ -1,4 +1,4 @@
-//! Asks members for the list of members at their peer ports: `GET /members`. (CFG-303)
+//! Asks members for the list of members at their peer ports: `GET /members`.
 //!
 //! The certificate there is not verified, as in Patroni. It belongs to the members, and clients need not know
 //! the authority that signed it. The answer only shows where the servers are, as DNS itself does. A member

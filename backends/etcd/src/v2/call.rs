@@ -1,4 +1,4 @@
-//! Sends one request of the v2 API to as many servers as it takes, under one deadline. (DCS-301, DCS-302, DCS-357)
+//! Sends one request of the v2 API to as many servers as it takes, under one deadline.
 
 use super::request::{Answer, KeyRequest, classify};
 use crate::config::CONNECT_TIMEOUT;
@@ -63,7 +63,7 @@ impl Endpoints {
             }
             let errors = errors.into_inner();
             if errors.len() < endpoints.len() {
-                // These servers hang. The next call begins with others, or with DNS. (DCS-073)
+                // These servers hang. The next call begins with others, or with DNS.
                 endpoints.iter().for_each(|endpoint| self.switch_from(endpoint));
             }
             // One server's refusal is not final: the v2 API may be off on that server alone.
@@ -94,7 +94,7 @@ impl Endpoints {
         classify(&endpoint.url, &self.exchange(endpoint, request).await?)
     }
 
-    /// Asks this server for the client URLs of all servers. (DCS-105)
+    /// Asks this server for the client URLs of all servers.
     async fn machines(self: Arc<Self>, endpoint: Arc<Endpoint>) -> Option<Vec<String>> {
         let response = self.exchange(&endpoint, &KeyRequest::machines()).await.ok()?;
         let list = str::from_utf8(response.body()).ok().filter(|_| response.status() == 200)?;
@@ -167,7 +167,7 @@ mod tests {
     use hathi_dcs::{Dcs, Scope, Timing};
     use hathi_test_support::{Etcd, EtcdOptions, EtcdVersion};
 
-    /// Proves DCS-105, DCS-357: one configured server is enough to find the others, and to outlive it.
+    /// One configured server is enough to find the others, and to outlive it.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     #[ignore = "needs etcd; scripts/test runs it"]
     async fn the_other_servers_are_discovered() {

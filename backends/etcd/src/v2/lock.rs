@@ -1,8 +1,8 @@
-//! The leader key: this member's name, with a time to live. (DCS-352, DCS-353)
+//! The leader key: this member's name, with a time to live.
 //!
 //! Every write and the deletion name the index of the write before. Comparing the name alone, as Patroni does, is not
 //! enough: the server that receives a write computes the moment of expiry. If that server delays a renewal until
-//! after a later one, the key ends earlier than the owner assumes. (DCS-027)
+//! after a later one, the key ends earlier than the owner assumes.
 
 use super::EtcdV2Store;
 use super::request::{Answer, Condition, KeyRequest, Node};

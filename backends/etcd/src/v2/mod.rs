@@ -1,4 +1,4 @@
-//! etcd's v2 API: Patroni's keys below `/v2/keys`, over HTTP. (section 6 of docs/spec/dcs.md)
+//! etcd's v2 API: Patroni's keys below `/v2/keys`, over HTTP.
 //!
 //! The API has neither leases nor transactions. A key has a time to live of its own, and a write compares only the key
 //! that it writes. The keys of v2 and of v3 are separate, also on the same servers.
@@ -78,7 +78,7 @@ impl EtcdV2Store {
         Ok(answer)
     }
 
-    /// Reads every key of the cluster, as agreed by the majority. (DCS-351)
+    /// Reads every key of the cluster, as agreed by the majority.
     async fn read_all(&self, by: Deadline) -> Result<(Keys, Answer), DcsError> {
         let before = self.own_writes.write_mark();
         let answer = self.endpoints.call_v2(&KeyRequest::read(&self.key("")), by).await?;
@@ -104,7 +104,7 @@ fn apply(prefix: &str, node: &Node, keys: &mut Keys) {
         return;
     };
     // A record is kept alive by writing it again, which must not look like a change. The leader key needs its true
-    // version for a revocation, and changes only with its owner. (DCS-355)
+    // version for a revocation, and changes only with its owner.
     let version = if name.starts_with("members/") { 0 } else { node.modified_index };
     let is_claim = name == records::INITIALIZE_KEY && value.starts_with(records::CLAIM);
     let value = if is_claim { String::new() } else { value.clone() };

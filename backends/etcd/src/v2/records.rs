@@ -1,4 +1,4 @@
-//! All records except the leader key. The version of a record is the index of its last write. (DCS-354)
+//! All records except the leader key. The version of a record is the index of its last write.
 
 use super::EtcdV2Store;
 use super::request::{Condition, KeyRequest};
@@ -35,7 +35,7 @@ impl Records for EtcdV2Store {
         let answer = self.write(put, by).await?;
         let node = match answer.node {
             // If the key has the wanted value, another attempt of this call wrote it, or another client that wanted
-            // the same value. (DCS-025)
+            // the same value.
             None if answer.was_retried => {
                 self.get(name, by).await?.filter(|node| node.has_value(&value))
             }
@@ -47,7 +47,7 @@ impl Records for EtcdV2Store {
         Ok(version(index))
     }
 
-    /// Always writes, because only that keeps the key alive. (DCS-103)
+    /// Always writes, because only that keeps the key alive.
     async fn set_member(&self, value: String, by: Deadline) -> Result<(), DcsError> {
         let key = self.key(&format!("members/{}", self.me));
         let put = KeyRequest::put(&key, &value, Some(self.ttl()), &Condition::None);
@@ -55,7 +55,7 @@ impl Records for EtcdV2Store {
     }
 
     /// Creates the key with a value that no other call writes, and then empties it. So a lost answer can be told from a
-    /// lost race. The first value expires, so a member that dies in between leaves nothing behind. (DCS-356)
+    /// lost race. The first value expires, so a member that dies in between leaves nothing behind.
     async fn begin_bootstrap(&self, by: Deadline) -> Result<(), DcsError> {
         let (key, lost) = (self.key(INITIALIZE_KEY), || DcsError::conflict(INITIALIZE_KEY));
         let claim = format!("{CLAIM}{} at {}", self.me, boottime().0);

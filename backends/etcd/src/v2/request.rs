@@ -1,4 +1,4 @@
-//! The requests of the v2 API, and the meaning of its answers. (DCS-350, DCS-358)
+//! The requests of the v2 API, and the meaning of its answers.
 
 use hathi_dcs::DcsError;
 use http::{Method, Response};
@@ -141,7 +141,7 @@ pub(super) struct Answer {
     pub node: Option<Node>,
     /// The index of the whole store at the time of the answer.
     pub index: i64,
-    /// The call has sent the request more than once, so another attempt may have been carried out. (DCS-025)
+    /// The call has sent the request more than once, so another attempt may have been carried out.
     pub was_retried: bool,
 }
 
@@ -185,7 +185,6 @@ pub(super) fn classify(url: &str, response: &Response<Vec<u8>>) -> Result<Answer
 mod tests {
     use super::*;
 
-    /// Proves DCS-350.
     #[test]
     fn keys_and_values_are_escaped() {
         let condition = Condition::Unchanged(7, "a&b".into());
@@ -195,7 +194,7 @@ mod tests {
         assert_eq!(clean_directory("/a//b/./c/../d/"), "/a/b/d/");
     }
 
-    /// Proves DCS-037, DCS-358: only etcd's own words say something about a key.
+    /// Only etcd's own words say something about a key.
     #[test]
     fn answers_are_sorted_by_what_the_caller_can_do() {
         let node = r#"{"node":{"key":"/k","value":"","createdIndex":1,"modifiedIndex":2}}"#;

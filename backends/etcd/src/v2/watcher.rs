@@ -1,5 +1,4 @@
 //! The single watch of this process: one request for each change, which updates the copy and wakes the HA loop.
-//! (DCS-355)
 //!
 //! ```text
 //!  read all keys at index i ── wait for the change after i ── copy, Change::… ── wait for the next one
@@ -31,7 +30,7 @@ impl EtcdV2Store {
         };
         let mut keys = Keys::new();
         loop {
-            // A period of changes and the read after it end well within the ttl. (DCS-074)
+            // A period of changes and the read after it end well within the ttl.
             let period_ms = self.timing.lock().ttl_ms() / 3;
             let (read, answer) = self.read_all(Deadline::in_ms(period_ms)).await?;
             let changes = if *was_established && !answer.was_retried {

@@ -8,7 +8,7 @@ use crate::state_machine::{Command, Condition, Reply, RequestId, StateOperation}
 use crate::wire;
 use futures::StreamExt;
 use futures::stream::BoxStream;
-use hathi_dcs::conformance::PATIENCE_MS;
+use hathi_dcs::conformance::WAIT_TIMEOUT_MS;
 use hathi_dcs::{
     Change, Dcs, DcsError, Deadline, Expect, Failsafe, Freshness, MemberData, Scope, Status,
     Timing, boottime,
@@ -50,8 +50,8 @@ fn unreachable<T: std::fmt::Debug>(answer: Result<T, DcsError>) -> String {
     }
 }
 
-/// Proves DCS-314: through the address of one follower alone, a client sees what members wrote at once, its
-/// writes wake the members, and it leaves no lease, no voter and no election behind.
+/// Through the address of one follower alone, a client sees what members wrote at once, its writes wake the
+/// members, and it leaves no lease, no voter and no election behind.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_follower_is_enough() {
     undisturbed(one_follower_suffices).await;
@@ -88,7 +88,7 @@ async fn one_follower_suffices() -> bool {
     (group.leader_now(), group.term(leader)) == (Some(leader), term)
 }
 
-/// Proves DCS-314: what only an agent does is refused with a sentence, before anything is sent.
+/// What only an agent does is refused with a sentence, before anything is sent.
 #[tokio::test]
 async fn a_tool_is_no_agent() {
     let tool = tool(&[&"127.0.0.1:1".to_owned()], "geheim");
@@ -108,7 +108,7 @@ async fn a_tool_is_no_agent() {
     assert_eq!(tool.kind(), "raft");
 }
 
-/// Proves DCS-314: a dead and a frozen member cost little time, in whatever order they are named.
+/// A dead and a frozen member cost little time, in whatever order they are named.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_dead_or_frozen_member_costs_little() {
     let group = Group::start(3).await;
@@ -122,15 +122,15 @@ async fn a_dead_or_frozen_member_costs_little() {
     let tool = tool(&[&dead, &group.addrs[frozen], &group.addrs[other]], "geheim");
     for _ in 0..3 {
         // A tool that gave the frozen member a share of so much time would outlast the test.
-        let read = tool.load(Freshness::Latest, Deadline::in_ms(100 * PATIENCE_MS));
-        let read = tokio::time::timeout(Duration::from_millis(PATIENCE_MS), read).await;
+        let read = tool.load(Freshness::Latest, Deadline::in_ms(100 * WAIT_TIMEOUT_MS));
+        let read = tokio::time::timeout(Duration::from_millis(WAIT_TIMEOUT_MS), read).await;
         let view = read.expect("the frozen member is left").expect("two of three");
         assert_eq!(view.config.map(|stored| stored.value), Some(config(20).into()));
     }
     tool.write_config(&config(30), Expect::Anything, soon()).await.expect("two of three");
 }
 
-/// Proves DCS-314, DCS-025: a command that arrives again, through another member, is applied once.
+/// A command that arrives again, through another member, is applied once.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_repeated_write_is_one_write() {
     let group = Group::start(3).await;
@@ -165,8 +165,8 @@ async fn a_repeated_write_is_one_write() {
     assert_eq!(write(2, 2).await, Reply::Refused, "another command");
 }
 
-/// Proves DCS-314: a client that sends what members send is not obeyed, and the end of its connection is not
-/// the end of a member.
+/// A client that sends what members send is not obeyed, and the end of its connection is not the end of a
+/// member.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_client_is_no_member() {
     undisturbed(a_client_moves_no_leader).await;
@@ -187,7 +187,7 @@ async fn a_client_moves_no_leader() -> bool {
     kept && !group.node(follower).heartbeat.lock().broken
 }
 
-/// Proves DCS-330: one who knows the password gets in while silent connections hold all places of strangers.
+/// One who knows the password gets in while silent connections hold all places of strangers.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn silent_connections_keep_nobody_out() {
     let group = Group::start(1).await;
@@ -203,7 +203,6 @@ async fn silent_connections_keep_nobody_out() {
     assert!(matches!(end, Ok(Ok(0) | Err(_))), "{end:?}");
 }
 
-/// Proves DCS-331.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_files_are_private() {
     use std::os::unix::fs::PermissionsExt;
@@ -230,7 +229,7 @@ async fn the_files_are_private() {
     );
 }
 
-/// Proves DCS-314: each mistake of an operator is one clear line, and does not take all the time there is.
+/// Each mistake of an operator is one clear line, and does not take all the time there is.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn each_mistake_is_one_line() {
     let group = Group::start(1).await;
@@ -264,7 +263,7 @@ async fn each_mistake_is_one_line() {
     assert!(line.contains("127.0.0.1:1: Connection refused"), "{line}");
 }
 
-/// Proves DCS-314: without a leader the call ends by its deadline, and says so.
+/// Without a leader the call ends by its deadline, and says so.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn without_a_leader_that_is_said() {
     let group = Group::of(3, 1).await;
@@ -278,11 +277,11 @@ async fn without_a_leader_that_is_said() {
 }
 
 async fn next(wakes: &mut BoxStream<'static, Change>) -> Option<Change> {
-    let limit = Duration::from_millis(PATIENCE_MS);
+    let limit = Duration::from_millis(WAIT_TIMEOUT_MS);
     tokio::time::timeout(limit, wakes.next()).await.expect("in time")
 }
 
-/// Proves DCS-314: a watch shows a change, and goes on after an outage.
+/// A watch shows a change, and goes on after an outage.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_watch_shows_changes() {
     let group = Group::start(1).await;
@@ -300,7 +299,7 @@ async fn a_watch_shows_changes() {
     assert!(matches!(after, Some(Change::History | Change::Everything)), "{after:?}");
 }
 
-/// Proves DCS-314: a cluster with more data than fits into one frame is read whole.
+/// A cluster with more data than fits into one frame is read whole.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_large_cluster_is_read_whole() {
     let group = Group::start(1).await;

@@ -232,7 +232,6 @@ impl Store for Running {
     }
 }
 
-/// Proves DCS-T1 … DCS-T14 as far as they apply; DCS-194.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_member_conforms() {
     // The only member's copy is the store itself, so it cannot be behind.
@@ -240,13 +239,13 @@ async fn one_member_conforms() {
     run_some(Arc::new(Members(1)), alone).await;
 }
 
-/// Proves the same with a quorum, forwarding and elections in between.
+/// A quorum, forwarding and elections lie between a call and its answer.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn three_members_conform() {
     table::check("raft", &run_all(Arc::new(Members(3))).await);
 }
 
-/// Proves DCS-314: the records, and every fault of the members, as an operator's tool sees them.
+/// The records, and every fault of the members, as an operator's tool sees them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_tool_conforms() {
     let fits = |name: &str| {

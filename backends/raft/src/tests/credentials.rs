@@ -36,7 +36,7 @@ async fn refusal(client: Credentials, server: Arc<Keyring>) -> Option<WireError>
     result.err()
 }
 
-/// Proves DCS-332: one credential in common is needed, and is enough, in both directions.
+/// One credential in common is needed, and is enough, in both directions.
 #[tokio::test]
 async fn a_credential_in_common_is_needed() {
     let dirs = [(); 2].map(|()| tempfile::tempdir().expect("a directory"));
@@ -88,7 +88,7 @@ async fn a_credential_in_common_is_needed() {
     assert!(refusal(renewed, server).await.is_none(), "the files are read again");
 }
 
-/// Proves DCS-712: a connection outlasts a credential that is added, and ends with one that is withdrawn.
+/// A connection outlasts a credential that is added, and ends with one that is withdrawn.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_withdrawn_credential_ends_its_connections() {
     let dirs = [(); 2].map(|()| tempfile::tempdir().expect("a directory"));
@@ -125,8 +125,8 @@ async fn a_withdrawn_credential_ends_its_connections() {
     }
 }
 
-/// Proves DCS-710, DCS-712: the members change from a password to another one and to certificates, without an election
-/// and without the loss of the leader lock. A member that starts again from its files keeps the new credentials.
+/// The members change from a password to another one and to certificates, without an election and without the loss of
+/// the leader lock. A member that starts again from its files keeps the new credentials.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn credentials_change_without_an_election() {
     let dir = tempfile::tempdir().expect("a directory");
@@ -160,7 +160,7 @@ async fn credentials_change_without_an_election() {
     .await;
 }
 
-/// Proves DCS-332: neither the greeting nor the data can be read on the way.
+/// Neither the greeting nor the data can be read on the way.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nothing_is_readable_on_the_wire() {
     let group = Group::start(1).await;
@@ -192,7 +192,7 @@ async fn nothing_is_readable_on_the_wire() {
     );
 }
 
-/// Proves DCS-333. The frames are written out, so that a change of their form fails here.
+/// The frames are written out, so that a change of their form fails here.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_of_the_next_version_is_served() {
     let group = Group::of(2, 1).await;

@@ -19,7 +19,7 @@ impl StoreBuilder<Raft, LogStore, StateStorage, TempDir> for Fresh {
     }
 }
 
-/// Proves DCS-195 (the storage): openraft's own contract.
+/// openraft's own contract.
 #[test]
 fn the_storage_keeps_openrafts_contract() {
     Suite::test_all(Fresh).expect("the contract");
@@ -53,7 +53,7 @@ async fn status(group: &Group) -> Lsn {
     store.load(Freshness::Latest, soon()).await.expect("it runs").status.optime
 }
 
-/// Proves DCS-195 (a torn tail): a half-written record is cut off, acknowledged records stay.
+/// A half-written record is cut off, acknowledged records stay.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_torn_tail_is_cut() {
     let (group, dir) = written().await;
@@ -68,7 +68,7 @@ async fn a_torn_tail_is_cut() {
         let store = LogStore::open(&dir).expect("a torn tail is no damage");
         assert!(store.last_log_id().is_some());
         assert_eq!(std::fs::read(&log).expect("a log"), whole, "cut where it was whole");
-        assert_eq!(dir.join(disk::LOG_IN_DOUBT_FILE).exists(), torn == wrong, "DCS-334");
+        assert_eq!(dir.join(disk::LOG_IN_DOUBT_FILE).exists(), torn == wrong, "the log's doubt");
     }
     group.revive(0);
     group.leader().await;
@@ -99,7 +99,7 @@ async fn two_of_three_have_the_last_write() -> Group {
     group
 }
 
-/// Proves DCS-334: a member that may have lost a write does not complete a majority that lacks it.
+/// A member that may have lost a write does not complete a majority that lacks it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_log_in_doubt_loses_no_acknowledged_write() {
     let damages: [fn(&Path); 2] =
@@ -123,7 +123,7 @@ async fn a_log_in_doubt_loses_no_acknowledged_write() {
     }
 }
 
-/// Proves DCS-334: a power cut that tears the last record of a majority, or of all, ends in a working store.
+/// A power cut that tears the last record of a majority, or of all, ends in a working store.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn members_in_doubt_elect_the_one_with_the_most() {
     for (damaged, least) in [(&[0, 2][..], 2), (&[1, 2], 2), (&[0, 1, 2], 1)] {
@@ -136,7 +136,6 @@ async fn members_in_doubt_elect_the_one_with_the_most() {
     }
 }
 
-/// Proves DCS-334 (the operator's way out, as docs/embedded-store.md has it).
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_operator_may_accept_the_loss() {
     let group = two_of_three_have_the_last_write().await;
@@ -150,7 +149,6 @@ async fn an_operator_may_accept_the_loss() {
     assert!(status(&group).await >= Lsn(1));
 }
 
-/// Proves DCS-334 (files with which a member cannot go on).
 #[tokio::test(flavor = "multi_thread")]
 async fn a_missing_file_is_refused() {
     let (group, dir) = written().await;
@@ -162,7 +160,7 @@ async fn a_missing_file_is_refused() {
     }
 }
 
-/// Proves DCS-195 (corruption = refuse to vote), with the line the operator gets.
+/// The member does not start, and the operator gets one line.
 #[tokio::test(flavor = "multi_thread")]
 async fn damage_elsewhere_is_refused() {
     let (group, dir) = written().await;
@@ -187,7 +185,7 @@ fn refused(config: RaftConfig, cluster: &str) -> StartError {
     RaftThread::start(config, cluster.to_owned()).err().expect("it must not start")
 }
 
-/// Proves DCS-199 (the owner of a data directory) and "what bad input gets" of the issue.
+/// A data directory that belongs to another member or cluster is among the mistakes.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_wrong_place_is_one_clear_line() {
     let group = Group::start(1).await;
@@ -218,7 +216,7 @@ async fn a_wrong_place_is_one_clear_line() {
     line(refused(taken, "/c/"), &["belongs to"]);
 }
 
-/// Proves that a log that is longer than its snapshots is cut, and that no data is lost.
+/// A log that is longer than its snapshots is cut.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn compaction_loses_nothing() {
     let group = Group::start(1).await;

@@ -1,7 +1,7 @@
 //! Renewals without log entries: which members must note them, and when they become entries after all.
 
 use super::{Group, soon, until};
-use hathi_dcs::conformance::PATIENCE_MS;
+use hathi_dcs::conformance::WAIT_TIMEOUT_MS;
 use hathi_dcs::{Dcs, DcsError, Deadline, Freshness, MemberData, Millis, Timing, boottime};
 use serde_json::json;
 use std::time::Duration;
@@ -47,8 +47,7 @@ async fn renews_without_an_entry(group: &Group, leader: usize, store: &dyn Dcs) 
     panic!("each renewal was written");
 }
 
-/// Proves DCS-196 (what an idle member costs): renewals through any member are no log entries, and every
-/// member has noted them.
+/// Renewals through any member are no log entries, and every member has noted them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_idle_cluster_writes_nothing() {
     for members in [1, 3] {
@@ -88,7 +87,7 @@ async fn an_idle_cluster_writes_nothing() {
     }
 }
 
-/// Proves DCS-193: a renewal without a log entry counts under every later leader.
+/// A renewal without a log entry counts under every later leader.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_new_leader_knows_of_it() {
     const TTL: u64 = 6_000;
@@ -100,14 +99,14 @@ async fn a_new_leader_knows_of_it() {
     let asked = renews_without_an_entry(&group, leader, &*store).await;
     group.kill(leader).await;
     while !store.load(Freshness::Latest, soon()).await.expect("two of three").is_unlocked() {
-        assert!(boottime().since(asked) < TTL + PATIENCE_MS, "a dead owner's lock outlives it");
+        assert!(boottime().since(asked) < TTL + WAIT_TIMEOUT_MS, "a dead owner's lock outlives it");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     let lasted = boottime().since(asked);
     assert!(lasted >= TTL, "gone after {lasted} ms");
 }
 
-/// Proves DCS-193: while a member is missing, a renewal is a log entry; after its return it is none.
+/// While a member is missing, a renewal is a log entry; after its return it is none.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_missing_member_makes_it_an_entry() {
     let group = Group::start(3).await;
@@ -135,8 +134,7 @@ async fn a_missing_member_makes_it_an_entry() {
     renews_without_an_entry(&group, leader, &*store).await;
 }
 
-/// Proves DCS-193 (a racing keepalive wins): after the end of a lease was proposed, only an entry renews the
-/// lease, whatever became of the proposal.
+/// After the end of a lease was proposed, only an entry renews the lease, whatever became of the proposal.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_proposed_end_is_answered_by_an_entry() {
     let group = Group::start(3).await;
@@ -152,7 +150,7 @@ async fn a_proposed_end_is_answered_by_an_entry() {
     renews_without_an_entry(&group, leader, &*store).await;
 }
 
-/// Proves DCS-193: a leader of the store that no other member hears renews no lease, not even a known one.
+/// A leader of the store that no other member hears renews no lease, not even a known one.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_deposed_leader_renews_nothing() {
     let group = Group::start(3).await;
@@ -167,8 +165,7 @@ async fn a_deposed_leader_renews_nothing() {
     store.renew_leader(soon()).await.expect("back");
 }
 
-/// Proves DCS-193: a leader that has proposed the end of a lease remembers that, even if it does not learn
-/// the outcome.
+/// A leader that has proposed the end of a lease remembers that, even if it does not learn the outcome.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn who_proposes_the_end_remembers_it() {
     let group = Group::start(3).await;

@@ -33,8 +33,7 @@ async fn read_while_reporting(group: &Group, leader: usize, reporters: &[usize])
     }
 }
 
-/// Proves DCS-765, DCS-766 and DCS-767: one report is enough, as beside a witness, and reports on both survivors at the same
-/// moment end with a leader, too.
+/// One report is enough, as beside a witness, and reports on both survivors at the same moment end with a leader, too.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_reported_leader_is_replaced_without_a_timeout() {
     for (size, count) in [(3, 1), (3, 2), (5, 1)] {
@@ -47,7 +46,7 @@ async fn a_reported_leader_is_replaced_without_a_timeout() {
     }
 }
 
-/// Proves DCS-766: a member without a report stands if the reporter lacks an entry.
+/// A member without a report stands if the reporter lacks an entry.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_longer_log_wins_without_a_report() {
     let (group, leader) = start(3).await;
@@ -62,7 +61,7 @@ async fn the_longer_log_wins_without_a_report() {
     assert!(group.node(other).is_leader());
 }
 
-/// Proves DCS-766: one broken link deposes no leader, and a member that reaches the leader helps no candidate.
+/// One broken link deposes no leader, and a member that reaches the leader helps no candidate.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_report_deposes_no_leader_that_answers() {
     undisturbed(|| async {

@@ -18,8 +18,8 @@ fn timing(ttl: u32) -> Timing {
     Timing { ttl, loop_wait: 1, retry_timeout: 1 }
 }
 
-/// Proves DCS-390: a member without a link to the leader renews, writes, reads and watches, and so does its client. The
-/// leader and the term stay.
+/// A member without a link to the leader renews, writes, reads and watches, and so does its client. The leader and the
+/// term stay.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_reaches_the_leader_through_another() {
     undisturbed(works_around_a_broken_link).await;
@@ -55,7 +55,7 @@ async fn works_around_a_broken_link() -> bool {
     is_undisturbed
 }
 
-/// Proves DCS-390: no second hop, no old offer, no request in another member's name, and the receiver's own checks.
+/// No second hop, no old offer, no request in another member's name, and the receiver's own checks.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_relay_passes_on_only_what_it_has_offered() {
     let group = Group::start(3).await;
@@ -88,8 +88,8 @@ async fn a_relay_passes_on_only_what_it_has_offered() {
     work.await.expect("all answers are as expected");
 }
 
-/// Proves DCS-391: with the shortest ttl, a renewal that begins when the store's leader falls silent ends before the
-/// primary would have to stop.
+/// With the shortest ttl, a renewal that begins when the store's leader falls silent ends before the primary would
+/// have to stop.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_election_fits_into_the_shortest_lease() {
     undisturbed(|| async {
@@ -108,7 +108,7 @@ async fn an_election_fits_into_the_shortest_lease() {
     .await;
 }
 
-/// Proves DCS-769: the leader stays during a promotion, and then leaves for the member that reaches it.
+/// The leader stays during a promotion, and then leaves for the member that reaches it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_handover_follows_the_promotion() {
     let group = Group::start(3).await;
@@ -128,7 +128,7 @@ async fn a_handover_follows_the_promotion() {
     until("the handover", || group.node(next).is_leader().then_some(())).await;
 }
 
-/// Proves DCS-392: a handover between two of three members succeeds while the store is being written to.
+/// A handover between two of three members succeeds while the store is being written to.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_handover_succeeds_under_writes() {
     undisturbed(hands_over_ten_times).await;

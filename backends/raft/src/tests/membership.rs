@@ -135,7 +135,7 @@ fn refusal(result: Result<(), DcsError>) -> String {
     }
 }
 
-/// Proves DCS-342, DCS-343, DCS-344: no old member is started again, and in the end none of them is left.
+/// No old member is started again, and in the end none of them is left.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_store_grows_from_one_and_shrinks_to_another() {
     let mut group = Group::named(1).await;
@@ -174,7 +174,6 @@ async fn a_store_grows_from_one_and_shrinks_to_another() {
     assert!(refusal(last).contains("0 of 0 voters"));
 }
 
-/// Proves DCS-340, DCS-341, DCS-343, DCS-344.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_dead_member_is_shown_and_replaced() {
     let mut group = Group::named(3).await;
@@ -235,7 +234,7 @@ async fn a_dead_member_is_shown_and_replaced() {
     group.await_record(2, "four voters", |record| record.voters().total == 4).await;
 }
 
-/// Proves DCS-342: a node whose agent has not passed its checks stays a learner, so its end costs no majority.
+/// A node whose agent has not passed its checks stays a learner, so its end costs no majority.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_learner_votes_when_its_agent_has_a_record() {
     let mut group = Group::named(1).await;
@@ -253,7 +252,7 @@ async fn a_learner_votes_when_its_agent_has_a_record() {
     group.await_voters(0, &[0, 1]).await;
 }
 
-/// Proves DCS-199, DCS-342: a node that waits to join while the others begin does not begin a store with one of them.
+/// A node that waits to join while the others begin does not begin a store with one of them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_early_joiner_begins_no_store() {
     let mut group = Group::of(3, 0).await;
@@ -270,7 +269,7 @@ async fn an_early_joiner_begins_no_store() {
     }
 }
 
-/// Proves DCS-342: a node that waits to be listed finds a leader of which it has not heard before.
+/// A node that waits to be listed finds a leader of which it has not heard before.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_waiting_joiner_finds_the_leader() {
     let mut group = Group::named(3).await;
@@ -288,7 +287,7 @@ async fn a_waiting_joiner_finds_the_leader() {
     group.await_record(0, "three voters", |record| record.voters().total == 3).await;
 }
 
-/// Proves DCS-343: the next leader finishes a removal.
+/// The next leader finishes a removal.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_removal_outlives_the_leader() {
     let group = Group::named(5).await;
@@ -300,7 +299,7 @@ async fn a_removal_outlives_the_leader() {
     group.await_removal(leaving).await;
 }
 
-/// Proves DCS-342: one address changes, and then all at once.
+/// One address changes, and then all at once.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn addresses_change() {
     let mut group = Group::named(3).await;
@@ -319,7 +318,7 @@ async fn addresses_change() {
     assert_eq!(group.read(2).await, 1);
 }
 
-/// Proves DCS-342: all addresses change, and the old leader starts when the others have stopped calling it.
+/// All addresses change, and the old leader starts when the others have stopped calling it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_old_leader_moves_last() {
     let mut group = Group::named(3).await;
@@ -345,7 +344,7 @@ async fn the_old_leader_moves_last() {
     group.await_voters(leader, &[0, 1, 2]).await;
 }
 
-/// Proves DCS-199: the file of the first member names no partner, and it begins no second store.
+/// The file of the first member names no partner, and it begins no second store.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_first_member_loses_its_disk() {
     let mut group = Group::named(1).await;
@@ -360,7 +359,7 @@ async fn the_first_member_loses_its_disk() {
     group.await_voters(0, &[0, 1, 2]).await;
 }
 
-/// Proves DCS-347: all machines are off, and the first one comes back first, with its file and an empty disk.
+/// All machines are off, and the first one comes back first, with its file and an empty disk.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_permission_to_begin_is_lost_with_the_disk() {
     let mut group = Group::of(1, 0).await;
@@ -383,7 +382,7 @@ async fn the_permission_to_begin_is_lost_with_the_disk() {
     assert_eq!(group.read(0).await, 7);
 }
 
-/// Proves DCS-344: if it could not know better and has begun a store, the two stores do not mix.
+/// If it could not know better and has begun a store, the two stores do not mix.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn two_stores_of_one_name_refuse_each_other() {
     let mut group = Group::named(1).await;
@@ -417,7 +416,7 @@ async fn two_stores_of_one_name_refuse_each_other() {
     );
 }
 
-/// Proves DCS-345: one lost member comes back empty before the recovery, and one with its data after it.
+/// One lost member comes back empty before the recovery, and one with its data after it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_survivor_becomes_a_store_of_one() {
     let group = Group::named(3).await;
@@ -445,7 +444,7 @@ async fn a_survivor_becomes_a_store_of_one() {
     group.write(1, 8).await;
 }
 
-/// Proves DCS-345: two of three run, and the leader's answers come later than a read waits for them.
+/// Two of three run, and the leader's answers come later than a read waits for them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_slow_majority_is_not_lost() {
     let group = Group::named(3).await;
@@ -457,7 +456,7 @@ async fn a_slow_majority_is_not_lost() {
     assert!(refusal(group.admin(asked).recover(soon()).await).contains("has a majority"));
 }
 
-/// Proves DCS-345: the others run, and refuse this member's password.
+/// The others run, and refuse this member's password.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_that_is_locked_out_does_not_recover() {
     let mut group = Group::named(3).await;
@@ -468,7 +467,7 @@ async fn a_member_that_is_locked_out_does_not_recover() {
     assert!(refusal(admin.recover(soon()).await).contains("has a majority"));
 }
 
-/// Proves DCS-345: a recovery that a crash has interrupted is done again, and old members that are a majority stop.
+/// A recovery that a crash has interrupted is done again, and old members that are a majority stop.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn old_members_form_no_second_store() {
     let group = Group::named(3).await;

@@ -17,7 +17,7 @@ use crate::node::RaftNode;
 use crate::raft_thread::RaftThread;
 use crate::rpc::{Envelope, PeerResponse};
 use crate::store::RaftStore;
-use hathi_dcs::conformance::PATIENCE_MS;
+use hathi_dcs::conformance::WAIT_TIMEOUT_MS;
 pub(crate) use hathi_dcs::conformance::soon;
 use hathi_dcs::{Deadline, MemberName, Scope, Timing};
 use hathi_test_support::ports::free_ports;
@@ -128,20 +128,20 @@ pub(crate) struct Group {
     pub(crate) dir: tempfile::TempDir,
 }
 
-/// Repeats `look` until it returns a value, for at most [`PATIENCE_MS`].
+/// Repeats `look` until it returns a value, for at most [`WAIT_TIMEOUT_MS`].
 pub(crate) async fn until<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
     until_ok(what, || look().ok_or_else(String::new)).await
 }
 
 /// As [`until`]. The message of a failure ends with the last error.
 async fn until_ok<T>(what: &str, mut look: impl FnMut() -> Result<T, String>) -> T {
-    let end = Deadline::in_ms(PATIENCE_MS);
+    let end = Deadline::in_ms(WAIT_TIMEOUT_MS);
     loop {
         let seen = match look() {
             Ok(found) => return found,
             Err(seen) => seen,
         };
-        assert!(!end.left().is_zero(), "{what}: not within {PATIENCE_MS} ms\n{seen}");
+        assert!(!end.left().is_zero(), "{what}: not within {WAIT_TIMEOUT_MS} ms\n{seen}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }

@@ -2,7 +2,7 @@
 
 use super::harness::{TIMING, backend, config};
 use futures::StreamExt;
-use hathi_dcs::conformance::{PATIENCE_MS, addresses, soon, until};
+use hathi_dcs::conformance::{WAIT_TIMEOUT_MS, addresses, soon, until};
 use hathi_dcs::sections::ConsulSection;
 use hathi_dcs::{Change, Dcs, DcsError, Deadline, Expect, Freshness, Status};
 use hathi_test_support::{Consul, ConsulOptions, stall};
@@ -12,8 +12,7 @@ async fn three() -> Consul {
     Consul::start(ConsulOptions { members: 3, proxied: true, ..ConsulOptions::default() }).await
 }
 
-/// Proves DCS-030 and DCS-073: an agent that refuses connections, or another program at its port, does not
-/// make the next request fail.
+/// An agent that refuses connections, or another program at its port, does not make the next request fail.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn servers_that_are_no_agent_are_skipped() {
     let consul = Consul::start(ConsulOptions { members: 1, ..ConsulOptions::default() }).await;
@@ -37,7 +36,7 @@ async fn servers_that_are_no_agent_are_skipped() {
     }
 }
 
-/// Proves DCS-302: a renewal succeeds if the agent in use hangs, and also if every agent needs longer than its share.
+/// A renewal succeeds if the agent in use hangs, and also if every agent needs longer than its share.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_renewal_is_sent_to_another_one_as_well() {
     let consul = three().await;
@@ -61,8 +60,7 @@ async fn a_renewal_is_sent_to_another_one_as_well() {
     }
 }
 
-/// Proves DCS-121 (the query's duration is limited, and any key wakes) and DCS-074: the watch leaves a silent
-/// agent as soon as the calls have left it.
+/// The watch leaves a silent agent as soon as the calls have left it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_watch_follows_the_calls() {
     let consul = three().await;
@@ -75,7 +73,7 @@ async fn the_watch_follows_the_calls() {
     let left = Instant::now();
     a.acquire_leader(Deadline::in_ms(6_000)).await.expect("two of three");
     let followed = async { while wakes.next().await != Some(Change::Everything) {} };
-    let limit = Duration::from_millis(PATIENCE_MS);
+    let limit = Duration::from_millis(WAIT_TIMEOUT_MS);
     tokio::time::timeout(limit, followed).await.expect("the watch has followed");
     let (took, stalled) = (left.elapsed(), stall::allowance(left, Instant::now()));
     assert!(took < Duration::from_secs(8) + stalled, "{took:?}: that is the query's own end");
@@ -91,7 +89,7 @@ async fn the_watch_follows_the_calls() {
     panic!("the watch does not deliver");
 }
 
-/// Proves DCS-076: a client that only reads and writes records has no session.
+/// A client that only reads and writes records has no session.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_operators_tool_has_no_session() {
     let consul = Consul::start(ConsulOptions { members: 1, ..ConsulOptions::default() }).await;

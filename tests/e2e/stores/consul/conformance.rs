@@ -1,4 +1,4 @@
-//! Proves DCS-T1 … DCS-T14 as far as the suite says, with one server and with three.
+//! The conformance suite, with one server and with three.
 
 use super::harness::RealConsul;
 use hathi_dcs::conformance::servers::judge;

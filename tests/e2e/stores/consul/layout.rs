@@ -25,8 +25,8 @@ async fn destroy(consul: &Consul, session: &Value) {
     consul.request("PUT", &path, None).await.expect("a healthy Consul");
 }
 
-/// Proves DCS-110, DCS-111, DCS-113, DCS-116 and DCS-117: one session with half of the ttl and without checks
-/// carries leader and member. Both vanish with it, and the next owner need not wait.
+/// One session with half of the ttl and without checks carries leader and member. Both vanish with it, and
+/// the next owner need not wait.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_session_carries_the_keys() {
     let consul = one_server().await;
@@ -57,8 +57,8 @@ async fn one_session_carries_the_keys() {
     assert!(matches!(lost, Err(DcsError::NotOwner { .. })), "{lost:?}");
 }
 
-/// Proves DCS-114, DCS-306 and DCS-322: after an agent restart the owner binds the key to its new session in
-/// one step. A key that another member took is not taken back.
+/// After an agent restart the owner binds the key to its new session in one step. A key that another member
+/// took is not taken back.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restarted_agent_binds_its_key_or_learns_the_owner() {
     let consul = one_server().await;
@@ -86,8 +86,8 @@ async fn a_restarted_agent_binds_its_key_or_learns_the_owner() {
     assert_eq!(key(&consul, "leader").await, theirs);
 }
 
-/// Proves DCS-112, DCS-115 and DCS-118: a renewal writes no key, nor does an equal record. A release deletes
-/// the key that was read and writes the status with it, and leaves the session alone.
+/// A renewal writes no key, nor does an equal record. A release deletes the key that was read and writes the
+/// status with it, and leaves the session alone.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unchanged_records_are_not_written() {
     let consul = one_server().await;
@@ -108,7 +108,7 @@ async fn unchanged_records_are_not_written() {
     assert_eq!(view.status, status);
 }
 
-/// Proves DCS-119: a compare-and-set names the index that was read, and returns the new one.
+/// A compare-and-set names the index that was read, and returns the new one.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn versions_are_indexes() {
     let consul = one_server().await;
@@ -124,8 +124,7 @@ async fn versions_are_indexes() {
     a.delete_sync(Expect::Version(second), soon()).await.expect("seen");
 }
 
-/// Proves DCS-120, DCS-122 and DCS-306: all keys are read at once at each level of consistency, and an agent
-/// that does not answer is skipped.
+/// All keys are read at once at each level of consistency, and an agent that does not answer is skipped.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn another_agent_is_asked() {
     let consul = one_server().await;

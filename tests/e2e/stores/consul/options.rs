@@ -12,8 +12,7 @@ use std::time::Duration;
 
 const TOKEN: &str = "3f1b7a70-0f3b-4d0e-9d34-0d2d2c1d9e11";
 
-/// Proves DCS-041, DCS-124 and DCS-710: without the right token every call is refused, which says nothing
-/// about the lock.
+/// Without the right token every call is refused, which says nothing about the lock.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_token_is_sent_and_a_wrong_one_is_refused() {
     let options =
@@ -35,7 +34,7 @@ async fn a_token_is_sent_and_a_wrong_one_is_refused() {
     assert!(matches!(lost, Err(DcsError::NotOwner { .. })), "the new token may: {lost:?}");
 }
 
-/// Proves DCS-040: Consul allows ten seconds at least, so a shorter ttl gets a session of ten seconds.
+/// Consul allows ten seconds at least, so a shorter ttl gets a session of ten seconds.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_servers_minimum_is_adopted() {
     let consul = Consul::start(ConsulOptions { members: 1, ..ConsulOptions::default() }).await;
@@ -47,7 +46,7 @@ async fn a_servers_minimum_is_adopted() {
     assert_eq!(ttls, ["10.0s"], "{listed}");
 }
 
-/// Proves CFG-311: the server's certificate is verified, and the client presents its own.
+/// The server's certificate is verified, and the client presents its own.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn both_sides_show_certificates() {
     let options = ConsulOptions { members: 1, tls: true, ..ConsulOptions::default() };
@@ -65,7 +64,7 @@ async fn both_sides_show_certificates() {
     backend(unverified, "a", TIMING).load(Freshness::Latest, soon()).await.expect("not verified");
 }
 
-/// Proves DCS-110: the session in the store equals Patroni's.
+/// The session in the store equals Patroni's.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_session_is_patronis() {
     let consul = Consul::start(ConsulOptions { members: 1, ..ConsulOptions::default() }).await;
@@ -83,7 +82,6 @@ async fn the_session_is_patronis() {
     assert_eq!(leader.json()[0]["Session"], session["ID"]);
 }
 
-/// Proves DCS-710, DCS-714.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn credentials_are_renewed() {
     let options = ConsulOptions { members: 1, tls: true, ..ConsulOptions::default() };

@@ -39,9 +39,8 @@ async fn told(
     .await
 }
 
-/// Proves DCS-123, CFG-314 and CFG-315: a running member is registered with its role and a check of its REST
-/// API, changed with the role, and removed when it stops.
-/// Proves DCS-745: a service that the agent has lost, or whose role was changed, is registered again.
+/// A running member is registered with its role and a check of its REST API, changed with the role, and
+/// removed when it stops. A service that the agent has lost, or whose role was changed, is registered again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_running_node_is_a_service() {
     let consul = Consul::start(ConsulOptions { members: 1, ..ConsulOptions::default() }).await;
@@ -97,8 +96,8 @@ async fn a_running_node_is_a_service() {
     told(&consul, &*me, stopped, |seen| *seen == json!({})).await;
 }
 
-/// Proves DCS-123: without `register_service` nothing is registered, and a catalogue that refuses the service
-/// does not affect the member record. Proves DCS-746: the refusal is reported if it lasts.
+/// Without `register_service` nothing is registered, and a catalogue that refuses the service does not affect
+/// the member record. The refusal is reported if it lasts.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_record_is_independent_of_the_service() {
     let consul = Consul::start(ConsulOptions { members: 1, ..ConsulOptions::default() }).await;

@@ -1,9 +1,9 @@
-//! Passwords: right, wrong, switched on late, expired tokens, changed roles. (DCS-T8, DCS-036)
+//! Passwords: right, wrong, switched on late, expired tokens, changed roles.
 
 use super::harness::{TIMING, backend, client, config, install_tls, leader_wakes};
 use etcd_client::{Client, PermissionType, RoleRevokePermissionOptions};
 use futures::StreamExt;
-use hathi_dcs::conformance::{PATIENCE_MS, soon, until};
+use hathi_dcs::conformance::{WAIT_TIMEOUT_MS, soon, until};
 use hathi_dcs::sections::EtcdSection;
 use hathi_dcs::{
     Change, Dcs, DcsError, Deadline, Expect, Freshness, Lsn, MemberData, Renewable, Secret, Status,
@@ -54,8 +54,8 @@ fn status(n: u64) -> Status {
     Status { optime: Lsn(n), ..Status::default() }
 }
 
-/// Proves DCS-036, DCS-092: everything works across expired tokens (also that of the watch), and across
-/// changes of users, after which etcd rejects every older token because of its revision.
+/// Everything works across expired tokens (also that of the watch), and across changes of users, after
+/// which etcd rejects every older token because of its revision.
 async fn a_member_with_a_password_works(version: EtcdVersion) {
     let (etcd, config, mut admin) = guarded(version).await;
     let mut root = switch_on(&etcd, &mut admin).await;
@@ -80,7 +80,7 @@ async fn a_member_with_a_password_works(version: EtcdVersion) {
     b.load(Freshness::Latest, soon()).await.expect("read");
     tokio::time::sleep(Duration::from_millis(u64::from(TOKEN_TTL) * 1000 + 700)).await;
     let mut late = b.watch();
-    let begun = tokio::time::timeout(Duration::from_millis(PATIENCE_MS), late.next()).await;
+    let begun = tokio::time::timeout(Duration::from_millis(WAIT_TIMEOUT_MS), late.next()).await;
     assert_eq!(begun.expect("a watch after the token's end"), Some(Change::Everything));
 }
 
@@ -94,8 +94,7 @@ async fn a_member_with_a_password_works_on_35() {
     a_member_with_a_password_works(EtcdVersion::V35).await;
 }
 
-/// Proves DCS-036, DCS-077 (the class): the answer is `Refused` at once, with the reason, and is no statement
-/// about the lock.
+/// The answer is `Refused` at once, with the reason, and is no statement about the lock.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_wrong_password_is_refused() {
     let (etcd, config, mut admin) = guarded(EtcdVersion::V35).await;
@@ -132,8 +131,7 @@ async fn a_wrong_password_is_refused() {
     a.write_status(&status(2), Expect::Anything, soon()).await.expect("the right password again");
 }
 
-/// Proves DCS-036 for a server that needs longer for a login than a call may take: the login goes on, and the next
-/// call gets its result.
+/// If a server needs longer for a login than a call may take, the login goes on, and the next call gets its result.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_slow_login_is_not_begun_anew() {
     let options = EtcdOptions { proxied: true, ..EtcdOptions::new(EtcdVersion::V35, 1) };
@@ -158,7 +156,7 @@ async fn a_slow_login_is_not_begun_anew() {
     panic!("this machine is too busy for two calls within 5 s");
 }
 
-/// Proves DCS-036 for rights that are revoked and granted again.
+/// The rights are revoked, and granted again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_missing_right_is_refused() {
     let (etcd, config, mut admin) = guarded(EtcdVersion::V35).await;
@@ -176,7 +174,6 @@ async fn a_missing_right_is_refused() {
     a.renew_leader(soon()).await.expect("all rights");
 }
 
-/// Proves DCS-T8 (authentication switched on and off at run time).
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn authentication_may_be_switched_at_run_time() {
     let (etcd, config, mut admin) = guarded(EtcdVersion::V35).await;
@@ -192,7 +189,7 @@ async fn authentication_may_be_switched_at_run_time() {
     a.renew_leader(soon()).await.expect("no password is asked for any more");
 }
 
-/// Proves DCS-711: the new password may arrive before the store has it. No call fails, and the lock stays.
+/// The new password may arrive before the store has it. No call fails, and the lock stays.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_new_password_is_used_when_the_old_one_is_refused() {
     let (etcd, config, mut admin) = guarded_with(EtcdOptions::new(EtcdVersion::V35, 1)).await;

@@ -1,4 +1,4 @@
-//! Proves DCS-T1 … DCS-T14 as far as the suite says, on every kind of etcd that the tests can start.
+//! The conformance suite, on every kind of etcd that the tests can start.
 
 use super::harness::RealEtcd;
 use hathi_dcs::conformance::servers::judge;

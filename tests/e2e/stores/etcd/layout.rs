@@ -18,9 +18,8 @@ async fn revision(etcd: &Etcd, name: &str) -> Option<Version> {
     u64::try_from(revision).ok().map(Version)
 }
 
-/// Proves DCS-085, DCS-086 and DCS-303 (one lease for both keys, as in Patroni; each renewal has an answer of
-/// its own): the lock is created once and bound to the lease that carries the member's record. A renewal does
-/// not change its revision. After an agent restart the owner binds the lock to its new lease.
+/// The lock is created once and bound to the lease that carries the member's record. A renewal does not
+/// change its revision. After an agent restart the owner binds the lock to its new lease.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_lock_is_bound_to_the_members_lease() {
     install_tls();
@@ -47,8 +46,8 @@ async fn the_lock_is_bound_to_the_members_lease() {
     assert_eq!(bound.create_revision(), leader.create_revision(), "it never was away");
 }
 
-/// Proves DCS-087: a release writes the status and deletes the member's own key, but not that of another
-/// member. `take_leader` replaces any owner.
+/// A release writes the status and deletes the member's own key, but not that of another member.
+/// `take_leader` replaces any owner.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_release_deletes_only_the_own_lock() {
     install_tls();
@@ -69,8 +68,7 @@ async fn a_release_deletes_only_the_own_lock() {
     assert_eq!(stored.value(), b"b");
 }
 
-/// Proves DCS-088 and DCS-089: a version is the key's revision, and is compared. `initialize` is created
-/// once, then overwritten.
+/// A version is the key's revision, and is compared. `initialize` is created once, then overwritten.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn versions_are_revisions() {
     install_tls();
@@ -96,8 +94,8 @@ async fn versions_are_revisions() {
     assert!(key(&etcd, "initialize").await.is_none());
 }
 
-/// Proves DCS-080 and DCS-094: Patroni uses the JSON gateway, with bytes in base64 and numbers as text, and
-/// this backend uses gRPC. Both see the same keys, on each version, in both directions.
+/// Patroni uses the JSON gateway, with bytes in base64 and numbers as text, and this backend uses gRPC.
+/// Both see the same keys, on each version, in both directions.
 async fn the_gateway_shows_the_same(version: EtcdVersion) {
     install_tls();
     let etcd = Etcd::start(version, 1).await;

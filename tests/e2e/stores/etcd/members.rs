@@ -2,14 +2,13 @@
 
 use super::harness::{TIMING, backend, client, config, install_tls, leader_wakes};
 use futures::StreamExt;
-use hathi_dcs::conformance::{PATIENCE_MS, addresses, soon, until};
+use hathi_dcs::conformance::{WAIT_TIMEOUT_MS, addresses, soon, until};
 use hathi_dcs::sections::EtcdSection;
 use hathi_dcs::{Change, Dcs, DcsError, Deadline, Expect, Freshness, MemberData, Status};
 use hathi_test_support::{Etcd, EtcdOptions, EtcdVersion, StoreServers, stall};
 use std::time::{Duration, Instant};
 
-/// Proves DCS-081, DCS-T11: one configured member is enough to find the others, and the backend survives the
-/// end of that member.
+/// One configured member is enough to find the others, and the backend survives the end of that member.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_others_are_discovered() {
     install_tls();
@@ -39,7 +38,7 @@ async fn the_others_are_discovered() {
     b.load(Freshness::Latest, soon()).await.expect("it is back");
 }
 
-/// Proves DCS-072, DCS-T11: unreachable entries cost little time, and a removed member is not used any more.
+/// Unreachable entries cost little time, and a removed member is not used any more.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn dead_entries_and_removed_members_are_skipped() {
     install_tls();
@@ -88,8 +87,8 @@ fn impostor(says: Option<&'static [u8]>) -> String {
     url
 }
 
-/// Proves DCS-030 and DCS-073: if another program answers in place of a server, then reads, the lock, and
-/// writes that are tried only once use the next server. No such answer is a statement about the lock.
+/// If another program answers in place of a server, then reads, the lock, and writes that are tried only
+/// once use the next server. No such answer is a statement about the lock.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn endpoints_that_are_no_server_are_skipped() {
     install_tls();
@@ -127,8 +126,8 @@ async fn endpoints_that_are_no_server_are_skipped() {
     }
 }
 
-/// Proves DCS-078: answers of a server of the same cluster that missed elections are not used, whatever they
-/// say about the lock. The backend waits for the newer servers.
+/// Answers of a server of the same cluster that missed elections are not used, whatever they say about the
+/// lock. The backend waits for the newer servers.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restored_copy_is_not_trusted() {
     install_tls();
@@ -169,8 +168,8 @@ async fn a_restored_copy_is_not_trusted() {
     assert_eq!(view.status, status);
 }
 
-/// Proves DCS-302: a renewal succeeds if the server in use hangs, after a third of the time, and also if
-/// every server needs longer than its share of the time.
+/// A renewal succeeds if the server in use hangs, after a third of the time, and also if every server
+/// needs longer than its share of the time.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_renewal_is_sent_to_another_one_as_well() {
     install_tls();
@@ -213,7 +212,7 @@ async fn a_renewal_is_sent_to_another_one_as_well() {
     assert!(took >= 4_900, "the one that answered was not asked first; it took {took} ms");
 }
 
-/// Proves DCS-076: a client that only reads and writes records has no lease, and leaves nothing that expires.
+/// A client that only reads and writes records has no lease, and leaves nothing that expires.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_operators_tool_has_no_lease() {
     install_tls();
@@ -238,7 +237,7 @@ async fn without_endpoints_the_text_says_so() {
     assert!(why.contains("no endpoints"), "{why}");
 }
 
-/// Proves DCS-017, DCS-050: another scope whose name begins with the same letters is not touched.
+/// Another scope whose name begins with the same letters is not touched.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_neighbour_scope_is_not_touched() {
     install_tls();
@@ -257,8 +256,8 @@ async fn a_neighbour_scope_is_not_touched() {
     assert_eq!(left.kvs().len(), 3, "{:?}", left.kvs());
 }
 
-/// Proves DCS-093: the watch leaves a member that does not answer as soon as the calls have left it, long
-/// before the watch's own connection times out.
+/// The watch leaves a member that does not answer as soon as the calls have left it, long before the
+/// watch's own connection times out.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_watch_follows_the_calls() {
     install_tls();
@@ -273,7 +272,7 @@ async fn the_watch_follows_the_calls() {
     etcd.pause_member(1);
     a.acquire_leader(Deadline::in_ms(6_000)).await.expect("two of three");
     let followed = async { while wakes.next().await != Some(Change::Everything) {} };
-    let limit = Duration::from_millis(PATIENCE_MS);
+    let limit = Duration::from_millis(WAIT_TIMEOUT_MS);
     tokio::time::timeout(limit, followed).await.expect("the watch has followed");
     // Pings find out after 9 s that a member is silent.
     let (took, stalled) = (paused.elapsed(), stall::allowance(paused, Instant::now()));
@@ -282,7 +281,6 @@ async fn the_watch_follows_the_calls() {
     leader_wakes(&*a, &mut wakes).await;
 }
 
-/// Proves DCS-086, and that a renewal causes no change event, even if it needs a new lease.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_same_owner_on_a_new_lease_wakes_no_member() {
     install_tls();
@@ -301,7 +299,7 @@ async fn the_same_owner_on_a_new_lease_wakes_no_member() {
     assert_eq!(wakes.next().await, Some(Change::Failsafe), "and nothing before it");
 }
 
-/// Proves CTL-888 (what etcd shows): one compaction by hand helps only for a while.
+/// One compaction by hand helps only for a while.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn old_revisions_are_found_until_they_are_compacted() {
     install_tls();

@@ -7,8 +7,7 @@ use hathi_dcs::{Dcs, DcsError, Deadline, Expect, Freshness, Lsn, MemberData, Sta
 use hathi_test_support::{Etcd, EtcdOptions, EtcdVersion};
 use std::time::Duration;
 
-/// Proves DCS-082, DCS-084, DCS-090 and the number of calls of the issue: an idle cycle sends one keepalive,
-/// for the leader and for a replica, as in Patroni.
+/// This holds for the leader and for a replica, as in Patroni.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_idle_cycle_is_one_keepalive() {
     install_tls();
@@ -59,7 +58,7 @@ async fn deleting_an_absent_key_leaves_the_copy_in_use() {
     until("the copy is in use", in_use).await;
 }
 
-/// Proves DCS-034: NOSPACE is named, and proves nothing about the lock.
+/// NOSPACE is named, and proves nothing about the lock.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_full_store_names_its_alarm_and_takes_no_lock() {
     install_tls();

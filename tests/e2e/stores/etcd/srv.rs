@@ -1,5 +1,4 @@
 //! Servers that DNS names: found, lost, and replaced; and everything else that a name server can answer.
-//! (CFG-303, DCS-073)
 
 use super::harness::{TIMING, backend, client, install_tls};
 use hathi_dcs::conformance::{addresses, soon};
@@ -52,8 +51,7 @@ async fn error_of_silence(config: EtcdSection, within_ms: u64) -> String {
     error.to_string()
 }
 
-/// Proves CFG-303: three servers are known only to DNS. If one of them dies, the backend continues without a
-/// name server.
+/// Three servers are known only to DNS. If one of them dies, the backend continues without a name server.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn three_servers_are_found_and_one_dies() {
     install_tls();
@@ -74,8 +72,8 @@ async fn three_servers_are_found_and_one_dies() {
     }
 }
 
-/// Proves DCS-073: all servers that DNS had named are gone, and DNS names others. The same call finds them,
-/// also if the old servers hang instead of being gone.
+/// All servers that DNS had named are gone, and DNS names others. The same call finds them, also if the old
+/// servers hang instead of being gone.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn new_servers_are_found_when_all_are_gone() {
     install_tls();
@@ -104,8 +102,8 @@ async fn new_servers_are_found_when_all_are_gone() {
     assert_eq!(leader.kvs().first().expect("the key").value(), b"b");
 }
 
-/// Proves DCS-073: no name server answers at the start, but one does later. No name server answers after all
-/// servers were away, and the servers come back at their old addresses.
+/// No name server answers at the start, but one does later. No name server answers after all servers were
+/// away, and the servers come back at their old addresses.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn dns_is_away_for_a_while() {
     install_tls();
@@ -142,8 +140,7 @@ async fn dns_is_away_for_a_while() {
     assert!(text.contains(&format!("127.0.0.1:{port} says ")), "{text}");
 }
 
-/// Proves CFG-303: an answer without servers is reported in one line, and the configured hosts are used if
-/// there are any.
+/// An answer without servers is reported in one line, and the configured hosts are used if there are any.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn answers_without_servers_are_reported() {
     install_tls();
@@ -170,7 +167,7 @@ async fn answers_without_servers_are_reported() {
     assert!(text.contains("_etcd-client names no host"), "{text}");
 }
 
-/// Proves DCS-301 for DNS: a call waits for a slow name server until its deadline, and no longer.
+/// A call waits for a slow name server until its deadline, and no longer.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_slow_name_server_keeps_the_deadline() {
     install_tls();
@@ -186,8 +183,7 @@ async fn a_slow_name_server_keeps_the_deadline() {
     assert!(text.contains("says no answer to _etcd-client-ssl"), "{text}");
 }
 
-/// Proves CFG-303: the members tell their client URLs at their peer ports, even if one of the listed members
-/// is not there.
+/// The members tell their client URLs at their peer ports, even if one of the listed members is not there.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn members_are_found_through_their_own_ports() {
     install_tls();
@@ -225,8 +221,8 @@ async fn members_are_found_through_their_own_ports() {
     assert!(why.contains("/members: 404"), "{why}");
 }
 
-/// Proves CFG-303: the first name that has hosts counts, `-ssl` means https, and with a suffix only names
-/// with that suffix are looked up. A long answer arrives over TCP.
+/// The first name that has hosts counts, `-ssl` means https, and with a suffix only names with that
+/// suffix are looked up. A long answer arrives over TCP.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_first_name_counts() {
     install_tls();
@@ -251,8 +247,8 @@ async fn the_first_name_counts() {
     assert_eq!(named(&certain).await, Ok(urls(&[7, 8])), "a last dot is no part of it");
 }
 
-/// Proves CFG-303: if priorities differ, every member begins with the first server. A server that demands a
-/// client certificate is found under `-ssl`.
+/// If priorities differ, every member begins with the first server. A server that demands a client
+/// certificate is found under `-ssl`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_lowest_priority_is_asked_first() {
     install_tls();

@@ -1,4 +1,4 @@
-//! Certificates on both sides. (CFG-307)
+//! Certificates on both sides.
 
 use super::harness::{TIMING, backend, config, install_tls};
 use futures::StreamExt;
@@ -50,7 +50,6 @@ async fn client_certificates_on_35() {
     with_client_certificates(EtcdVersion::V35).await;
 }
 
-/// Proves DCS-710, DCS-714.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn credentials_are_renewed() {
     let options = EtcdOptions { tls: true, ..EtcdOptions::new(EtcdVersion::V35, 1) };

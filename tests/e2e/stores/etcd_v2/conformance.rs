@@ -1,5 +1,4 @@
-//! Proves DCS-T1 … DCS-T14 as far as the suite says, and with them DCS-101, DCS-104, DCS-351, DCS-352, DCS-354, DCS-355
-//! and DCS-356.
+//! The conformance suite, on etcd's v2 API.
 
 use super::harness::RealEtcdV2;
 use hathi_dcs::conformance::servers::judge;

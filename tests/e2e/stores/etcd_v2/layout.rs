@@ -7,7 +7,6 @@ use hathi_dcs::{Dcs, Deadline, Expect, Freshness, MemberData, Scope, Status, Tim
 use hathi_test_support::{Etcd, EtcdOptions, EtcdVersion};
 use serde_json::Value;
 
-/// Proves DCS-100, DCS-102, DCS-103, DCS-350, DCS-356.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_the_lock_and_the_members_expire() {
     let etcd = Etcd::start_with(options(EtcdVersion::V35, 1)).await;
@@ -31,7 +30,7 @@ async fn only_the_lock_and_the_members_expire() {
     assert!(v3.load(Freshness::Latest, soon()).await.expect("a healthy store").is_unlocked());
 }
 
-/// Proves DCS-352: the name in the key does not make a second process with that name the winner of a race.
+/// The name in the key does not make a second process with that name the winner of a race.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_namesake_does_not_win_the_race() {
     let etcd = Etcd::start_with(options(EtcdVersion::V35, 1)).await;
@@ -42,7 +41,7 @@ async fn a_namesake_does_not_win_the_race() {
     }
 }
 
-/// Proves DCS-353, DCS-027: a renewal from before an agent restart, with a shorter ttl, arrives after a later one.
+/// A renewal from before an agent restart, with a shorter ttl, arrives after a later one.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_late_renewal_does_not_shorten_the_lock() {
     let etcd =

@@ -14,7 +14,7 @@ use serde_json::json;
 
 const VERSIONS: [EtcdVersion; 2] = [EtcdVersion::V34, EtcdVersion::V35];
 
-/// Proves DCS-105, DCS-357: a user needs rights on the keys of the cluster only, and a wrong login is `Refused`.
+/// A user needs rights on the keys of the cluster only, and a wrong login is `Refused`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_login_is_sent() {
     for version in VERSIONS {
@@ -41,7 +41,6 @@ async fn a_login_is_sent() {
     }
 }
 
-/// Proves DCS-357, CFG-307.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn both_sides_show_certificates() {
     for version in VERSIONS {
@@ -54,7 +53,7 @@ async fn both_sides_show_certificates() {
     }
 }
 
-/// Proves DCS-357, CFG-303: the servers are known only to DNS, which names others when they are gone.
+/// The servers are known only to DNS, which names others when they are gone.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn servers_are_found_by_dns() {
     let names = NameServer::start();
@@ -78,7 +77,7 @@ async fn servers_are_found_by_dns() {
     }
 }
 
-/// Proves DCS-106, DCS-358: the 404 of a server without the v2 API is no empty cluster, and another server is asked.
+/// The 404 of a server without the v2 API is no empty cluster, and another server is asked.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_server_without_v2_is_named() {
     for version in VERSIONS {
@@ -100,7 +99,6 @@ async fn a_server_without_v2_is_named() {
     }
 }
 
-/// Proves DCS-710, DCS-714.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn credentials_are_renewed() {
     let open =

@@ -1,5 +1,4 @@
-//! Proves DCS-T1 … DCS-T14 as far as the suite says, with Endpoints and ConfigMaps, one API server and
-//! three.
+//! The conformance suite, with Endpoints and ConfigMaps, and with one API server and three.
 
 use super::harness::RealKubernetes;
 use hathi_dcs::conformance::servers::on;
@@ -9,11 +8,8 @@ use hathi_dcs::conformance::{run_some, run_without_faults, table};
 const NEVER: [&str; 2] =
     ["records::the_bytes_are_patronis", "records::a_member_record_lives_on_the_lease"];
 
-/// Proves DCS-175 and DCS-176 (`watching::…`: what wakes, 410, restarts), DCS-301 (every call by its
-/// deadline), DCS-170 (`lock::an_abandoned_lock_…`).
 ///
-/// Proves DCS-178 and DCS-072 (one server after the other): one of three servers that were found behind the
-/// service is killed or paused, and nothing is lost.
+/// One of three servers that were found behind the service is killed or paused, and nothing is lost.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn kubernetes_with_endpoints() {
     let harness = on(RealKubernetes { servers: 1, endpoints: true });

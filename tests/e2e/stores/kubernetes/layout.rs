@@ -40,8 +40,7 @@ fn object(kubernetes: &Kubernetes, path: &str) -> Value {
     json!({"labels": metadata["labels"], "annotations": annotations, "subsets": subsets})
 }
 
-/// Proves DCS-150, DCS-151, DCS-152, DCS-153, DCS-155, DCS-171, DCS-172, DCS-174 and DCS-T10: each
-/// object as recorded.
+/// Each object as recorded.
 async fn objects_are_patronis(endpoints: bool) {
     let kubernetes = start().await;
     let (kind, leader) = if endpoints {
@@ -168,8 +167,8 @@ async fn config_maps_are_patronis() {
     objects_are_patronis(false).await;
 }
 
-/// Proves DCS-154 and DCS-155 on real Pods: labels follow the lock, foreign labels stay. A Pod without a
-/// record is no member. A member without a Pod gets an error that names it.
+/// Labels follow the lock, and foreign labels stay. A Pod without a record is no member. A member without a Pod gets
+/// an error that names it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn pods_are_labelled() {
     let kubernetes = start().await;
@@ -225,7 +224,7 @@ async fn pods_are_labelled() {
     assert!(why.contains(r#"no Pod "ghost" in namespace "default""#), "{why}");
 }
 
-/// Proves DCS-420 and DCS-421. The former leader does nothing after its lock was revoked, as on a dead node.
+/// The former leader does nothing after its lock was revoked, as on a dead node.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_leader_takes_its_label_from_a_dead_pod() {
     let kubernetes = start().await;
@@ -292,8 +291,8 @@ async fn the_leader_takes_its_label_from_a_dead_pod() {
     assert_eq!((shown(), beta.registration_failure()), (moved.map(str::to_owned), None));
 }
 
-/// Proves DCS-747: a role label and an address that were removed or changed are written again, although neither the
-/// record nor the owner of the lock changes.
+/// A role label and an address that were removed or changed are written again, although neither the record nor the
+/// owner of the lock changes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn label_and_address_are_put_right() {
     let kubernetes = start().await;
@@ -331,8 +330,6 @@ async fn label_and_address_are_put_right() {
     }
 }
 
-/// Proves DCS-170 (a member that starts knows nothing of the past, and waits a whole ttl), DCS-171 (changes
-/// of the owner are counted) and DCS-026.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn each_observer_counts_for_itself() {
     let kubernetes = start().await;
@@ -357,8 +354,8 @@ async fn each_observer_counts_for_itself() {
     assert_eq!(now["annotations"]["transitions"], "1");
 }
 
-/// Proves DCS-795: the objects of a group have its number in their names and in a label, and the Role of section 9.2 is
-/// enough to read another group.
+/// The objects of a group have its number in their names and in a label, and the smallest Role is enough to read
+/// another group.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn objects_are_named_after_their_group() {
     let kubernetes = start().await;

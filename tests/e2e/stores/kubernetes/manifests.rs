@@ -53,8 +53,8 @@ fn path(object: &Value, namespace: &str) -> String {
     format!("/{root}/{version}/namespaces/{namespace}/{kind}")
 }
 
-/// Proves that the manifests are right as far as an API server can tell (dryRun=All: admitted, defaulted,
-/// validated, not stored), and section 9.2 for the Role in them.
+/// The manifests are admitted, defaulted and validated, but not stored (`dryRun=All`). Their Role has the rights that
+/// the backend needs.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_api_server_accepts_the_manifests() {
     let kubernetes = Kubernetes::start(KubernetesOptions::default()).await;

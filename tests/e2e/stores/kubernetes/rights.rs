@@ -48,8 +48,8 @@ pub async fn everything(dcs: &Backend) {
     dcs.release_leader(None, soon()).await.expect(what);
 }
 
-/// Proves DCS-309 (missing rights are reported at the start) and section 9.2: these rights are enough, each
-/// of them is needed, and a missing one is named. The right to create the Service (DCS-152) is not needed.
+/// These rights are enough, each of them is needed, and a missing one is named at the start. The right to create the
+/// Service is not needed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_smallest_role_is_enough() {
     let kubernetes = start().await;
@@ -137,8 +137,7 @@ async fn the_smallest_role_is_enough() {
     }
 }
 
-/// Proves DCS-045 (after a 403 only requests for the leader's object are repeated), DCS-046, DCS-T8: rights
-/// that are withdrawn from the owner say nothing about the lock.
+/// Rights that are withdrawn from the owner say nothing about the lock.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rights_that_come_back_cost_nothing() {
     let kubernetes = Arc::new(start().await);
@@ -162,7 +161,6 @@ async fn rights_that_come_back_cost_nothing() {
     asked_again.await.expect("bound");
 }
 
-/// Proves DCS-177 and DCS-307 (after a refused token the file is read again at once).
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_rotated_token_is_read_again() {
     let kubernetes = Arc::new(start().await);
@@ -182,7 +180,6 @@ async fn a_rotated_token_is_read_again() {
     dcs.renew_leader(soon()).await.expect("mine");
 }
 
-/// Proves DCS-710, DCS-714.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn credentials_are_renewed() {
     let (kubernetes, dir) = (start().await, tempfile::tempdir().expect("a directory"));

@@ -11,8 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
-/// Proves DCS-173, DCS-044: a foreign client that changes the leader's object again and again costs no member
-/// the lock.
+/// A foreign client that changes the leader's object again and again costs no member the lock.
 #[tokio::test(flavor = "multi_thread", worker_threads = 3)]
 async fn a_storm_of_conflicts_is_outlived() {
     let kubernetes = Arc::new(Kubernetes::start(KubernetesOptions::default()).await);
@@ -44,7 +43,7 @@ async fn a_storm_of_conflicts_is_outlived() {
     assert!(count > 5, "touched {count} times only");
 }
 
-/// Proves DCS-178: a member without the right to read the servers' addresses continues with the service.
+/// A member without the right to read the servers' addresses continues with the service.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn bypassing_needs_a_right() {
     let kubernetes = Kubernetes::start(KubernetesOptions::default()).await;
@@ -59,8 +58,8 @@ async fn bypassing_needs_a_right() {
     assert!(lost.as_ref().is_err_and(hathi_dcs::DcsError::says_not_owner), "{lost:?}");
 }
 
-/// Proves DCS-302: a renewal succeeds if the API server in use hangs, and it counts once: the second attempt
-/// finds the version changed and reads the object again.
+/// A renewal succeeds if the API server in use hangs, and it counts once: the second attempt finds the
+/// version changed and reads the object again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 3)]
 async fn a_renewal_is_sent_to_another_one_as_well() {
     let options = KubernetesOptions { servers: 2, proxied: true };

@@ -1,4 +1,4 @@
-//! Proves DCS-T1 … DCS-T14 as far as the suite says and one server can.
+//! The conformance suite, with one server.
 
 use super::harness::RealRedis;
 use hathi_dcs::conformance::servers::judge;

@@ -6,7 +6,7 @@ use hathi_dcs::sections::RedisSection;
 use hathi_dcs::{Dcs, DcsError, Expect, Freshness, MemberData, SyncState};
 use hathi_test_support::{Redis, RedisOptions};
 
-/// Proves DCS-076: a client that only reads leaves nothing, not even where each reading asks the replicas.
+/// A client that only reads leaves nothing, not even where each reading asks the replicas.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_reader_leaves_nothing() {
     let redis = Redis::start(RedisOptions { replicas: 1, ..RedisOptions::default() }).await;
@@ -21,9 +21,9 @@ async fn a_reader_leaves_nothing() {
     assert!((1..=60).contains(&left), "{left}");
 }
 
-/// Proves DCS-201, DCS-202 and DCS-203: all keys are in one slot, and each record is a hash with its value
-/// and revision. Keys with a lease expire by the server's clock, all others never. A stale revision is
-/// refused, and one script reads all keys at once.
+/// All keys are in one slot, and each record is a hash with its value and revision. Keys with a lease
+/// expire by the server's clock, all others never. A stale revision is refused, and one script reads all
+/// keys at once.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_record_is_a_hash_in_the_clusters_slot() {
     let redis = Redis::start(RedisOptions::default()).await;

@@ -9,8 +9,7 @@ use hathi_dcs::sections::{RedisSection, RedisTlsSection};
 use hathi_dcs::{Dcs, DcsError, Freshness, MemberData, Renewable, Secret};
 use hathi_test_support::{Redis, RedisOptions};
 
-/// Proves DCS-207: without the right password every call is refused, which proves nothing about the
-/// lock.
+/// Without the right password every call is refused, which proves nothing about the lock.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_password_is_sent_and_a_wrong_one_is_refused() {
     let password = Some("secret".to_owned());
@@ -27,7 +26,7 @@ async fn a_password_is_sent_and_a_wrong_one_is_refused() {
     }
 }
 
-/// Proves CFG-410 for TLS: both sides present certificates, and both are verified.
+/// Both certificates are verified.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn both_sides_show_certificates() {
     // Fails if there is a provider already.
@@ -40,7 +39,7 @@ async fn both_sides_show_certificates() {
     .await;
 }
 
-/// Proves DCS-206: a server that may evict the lock is not used, and the error says what to change.
+/// A server that may evict the lock is not used, and the error says what to change.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_server_that_evicts_is_refused() {
     let redis = Redis::start(RedisOptions::default()).await;
@@ -60,7 +59,6 @@ async fn a_server_that_evicts_is_refused() {
     again.expect("it keeps what it has");
 }
 
-/// Proves DCS-710, DCS-714.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn credentials_are_renewed() {
     let redis = Redis::start(RedisOptions { tls: true, ..RedisOptions::default() }).await;
@@ -72,7 +70,7 @@ async fn credentials_are_renewed() {
     renewed_certificates_are_used(certs, with, |config| backend(config, "a", TIMING)).await;
 }
 
-/// Proves DCS-711: a connection whose user has lost its rights gives way to one with the new login, within the call.
+/// A connection whose user has lost its rights gives way to one with the new login, within the call.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_new_login_is_used_when_the_old_one_is_refused() {
     let redis = Redis::start(RedisOptions::default()).await;

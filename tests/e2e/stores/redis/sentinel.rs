@@ -26,9 +26,9 @@ fn named(redis: &Redis, sentinel: usize) -> String {
     said.unwrap_or_else(|why| why)
 }
 
-/// Proves DCS-200, DCS-204 and DCS-205 with Sentinel: the writable server dies together with the Sentinel
-/// that is asked first, and another server is promoted. The owner keeps its lock, no other member gets it,
-/// the watch continues, and no acknowledged write is missing. The old server comes back as a replica.
+/// The writable server dies together with the Sentinel that is asked first, and another server is promoted. The owner
+/// keeps its lock, no other member gets it, the watch continues, and no acknowledged write is missing. The old server
+/// comes back as a replica.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_promoted_server_is_found() {
     let (mut redis, config) = trio().await;
@@ -80,8 +80,8 @@ async fn a_promoted_server_is_found() {
     assert_eq!(watched.leader_name(), Some(&"a".into()));
 }
 
-/// Proves DCS-200 and DCS-301: a name that no Sentinel knows is reported within the deadline, and the error
-/// proves nothing about the lock.
+/// A name that no Sentinel knows is reported within the deadline, and the error proves nothing about the
+/// lock.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_unknown_name_is_reported() {
     let (_redis, mut config) = trio().await;

@@ -1,4 +1,4 @@
-//! Writes that a restarted or promoted server may have lost. (DCS-205)
+//! Writes that a restarted or promoted server may have lost.
 
 use super::harness::{TIMING, backend, config, connection};
 use hathi_dcs::conformance::{addresses, soon, until};
@@ -10,8 +10,8 @@ async fn has(store: &dyn Dcs) -> Option<()> {
     store.acquire_leader(soon()).await.ok()
 }
 
-/// Proves DCS-205: a server without persistence is restarted while a member holds the lock. No member gets
-/// the lock before the owner's lease has ended, and the owner gets no answer that it lost the lock.
+/// A server without persistence is restarted while a member holds the lock. No member gets the lock before
+/// the owner's lease has ended, and the owner gets no answer that it lost the lock.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_server_that_forgot_waits_for_the_lease_to_end() {
     let options = RedisOptions { forgetful: true, ..RedisOptions::default() };
@@ -47,8 +47,7 @@ async fn a_server_that_forgot_waits_for_the_lease_to_end() {
     assert!(matches!(lost, Err(DcsError::NotOwner { .. })), "{lost:?}");
 }
 
-/// Proves DCS-205 for replicas and DCS-047: a write that too few replicas have does not count, a replica is
-/// not written to, and a promoted server waits before it gives a lock away or back.
+/// A replica is not written to either, and a promoted server waits before it gives a lock away or back.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_write_on_too_few_replicas_does_not_count() {
     let redis = Redis::start(RedisOptions { replicas: 2, ..RedisOptions::default() }).await;

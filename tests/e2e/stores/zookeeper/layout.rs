@@ -18,9 +18,8 @@ async fn owner(client: &Client, name: &str) -> i64 {
     node(client, name).await.map_or(0, |(_, stat)| stat.ephemeral_owner)
 }
 
-/// Proves DCS-132, DCS-133, DCS-043 and DCS-308 (deleting and creating is one `multi`): the lock is a node of
-/// the session, and a renewal does not change it. After an agent restart the owner replaces it by a node of
-/// its new session in one step. A lock that another member took is not taken back.
+/// The lock is a node of the session, and a renewal does not change it. After an agent restart the owner
+/// replaces it by a node of its new session in one step. A lock that another member took is not taken back.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_lock_is_a_node_of_the_session() {
     let zookeeper = ZooKeeper::start(ZooKeeperOptions::new(1)).await;
@@ -50,8 +49,7 @@ async fn the_lock_is_a_node_of_the_session() {
     assert_eq!(node(&client, "leader").await, theirs);
 }
 
-/// Proves DCS-134: a release deletes the node and writes the status in one step. The session and the member
-/// record stay.
+/// A release deletes the node and writes the status in one step. The session and the member record stay.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_release_keeps_session_and_member() {
     let zookeeper = ZooKeeper::start(ZooKeeperOptions::new(1)).await;
@@ -76,7 +74,7 @@ async fn a_release_keeps_session_and_member() {
     assert_eq!(owner(&client, "leader").await, session);
 }
 
-/// Proves DCS-135 and DCS-320: version 0 is a version like any other, and stale after another write.
+/// Version 0 is a version like any other, and stale after another write.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn version_nought_is_compared() {
     let zookeeper = ZooKeeper::start(ZooKeeperOptions::new(1)).await;

@@ -13,8 +13,7 @@ fn short() -> Deadline {
     Deadline::in_ms(2_500)
 }
 
-/// Proves DCS-142, CFG-321, CFG-322: the server's certificate is verified, the client presents its own, and
-/// the access list names it.
+/// The server's certificate is verified, the client presents its own, and the access list names it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn both_sides_show_certificates() {
     // Fails if there is a provider already.
@@ -71,8 +70,8 @@ async fn both_sides_show_certificates() {
     .await;
 }
 
-/// Proves CFG-323, CFG-424 and DCS-711: a client with the credential has access, also on the connection after a
-/// restart of the server. A client without it is refused, which proves nothing about the lock.
+/// A client with the credential has access, also on the connection after a restart of the server. A client
+/// without it is refused, which proves nothing about the lock.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_credential_is_sent() {
     use hathi_test_support::StoreServers;
@@ -102,7 +101,7 @@ async fn a_credential_is_sent() {
     assert!(read.is_err(), "{read:?}");
 }
 
-/// Proves DCS-142: if a server accepts only SASL, the error says so, and proves nothing about the lock.
+/// If a server accepts only SASL, the error says so, and proves nothing about the lock.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_server_that_wants_sasl_is_named() {
     let options = ZooKeeperOptions { sasl: true, ..ZooKeeperOptions::new(1) };
@@ -118,7 +117,6 @@ async fn a_server_that_wants_sasl_is_named() {
     }
 }
 
-/// Proves DCS-710, DCS-714.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn credentials_are_renewed() {
     let zookeeper =

@@ -9,8 +9,8 @@ use zookeeper_client::{Acl, AuthId, Permission};
 
 const LEADER: &str = "/service/batman/leader";
 
-/// Proves DCS-130, DCS-308 (the granted timeout counts) and DCS-313: if sessions end earlier than the agent's
-/// lease, there is no lock, and the agent learns the longest lease that works.
+/// If sessions end earlier than the agent's lease, there is no lock, and the agent learns the longest lease
+/// that works.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_servers_longest_session_bounds_the_lease() {
     let options = ZooKeeperOptions { longest_ms: Some(10_000), ..ZooKeeperOptions::new(1) };
@@ -34,8 +34,8 @@ async fn restart_with_shorter_sessions(zookeeper: &mut ZooKeeper, longest_ms: u3
     zookeeper.ready().await;
 }
 
-/// Proves DCS-313 and DCS-308 for a server that grants less after a restart than before: the member that owns
-/// the lock learns it with its next call, keeps the lock meanwhile, and goes on with a shorter ttl.
+/// A server grants less after a restart than before. The member that owns the lock learns it with its next call,
+/// keeps the lock meanwhile, and goes on with a shorter ttl.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lower_limit_counts_from_the_next_connection() {
     let mut zookeeper = ZooKeeper::start(ZooKeeperOptions::new(1)).await;
@@ -62,8 +62,8 @@ async fn a_lower_limit_counts_from_the_next_connection() {
     assert!(lost.as_ref().is_err_and(DcsError::says_not_owner), "{lost:?}");
 }
 
-/// Proves DCS-313 (no lease is shorter than what its owner was told): a member that is cut off just after it
-/// reached the restarted server again keeps the lock for the whole ttl of its last renewal.
+/// A member that is cut off just after it reached the restarted server again keeps the lock for the whole
+/// ttl of its last renewal.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lower_limit_shortens_no_lease() {
     let options = ZooKeeperOptions { proxied: true, ..ZooKeeperOptions::new(1) };
@@ -89,8 +89,8 @@ async fn a_lower_limit_shortens_no_lease() {
     assert!(after >= timing.ttl_ms(), "free after {after} ms, before the owner's lease ended");
 }
 
-/// Proves DCS-T2 for an owner that is cut off: the servers free its lock after its lease, not before,
-/// and no later than the margin and two ticks, if the machine does not stand still.
+/// The servers free the lock no later than the margin and two ticks after the lease, if the machine does not stand
+/// still.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_owner_cut_off_loses_the_lock_after_its_lease() {
     let options = ZooKeeperOptions { proxied: true, ..ZooKeeperOptions::new(1) };
@@ -115,8 +115,8 @@ async fn an_owner_cut_off_loses_the_lock_after_its_lease() {
     assert!(u128::from(after) <= allowed, "free after {after} ms, allowed {allowed}");
 }
 
-/// Proves DCS-140: the client leaves a server that keeps the connection but is silent, long before the
-/// session could end. Another ttl needs another session, to which the lock is then bound.
+/// The client leaves a server that keeps the connection but is silent, long before the session could
+/// end. Another ttl needs another session, to which the lock is then bound.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_silent_server_is_left_early() {
     let options = ZooKeeperOptions { proxied: true, ..ZooKeeperOptions::new(3) };
@@ -145,8 +145,7 @@ async fn a_silent_server_is_left_early() {
     assert_ne!(owner().await, before, "another ttl");
 }
 
-/// Proves DCS-076: a client that only reads and writes records has a plain session, to which no node is
-/// bound.
+/// A client that only reads and writes records has a plain session, to which no node is bound.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_operators_tool_leaves_nothing_on_its_session() {
     let zookeeper = ZooKeeper::start(ZooKeeperOptions::new(1)).await;
@@ -164,8 +163,8 @@ async fn an_operators_tool_leaves_nothing_on_its_session() {
     }
 }
 
-/// Proves DCS-131 and DCS-136: which nodes are bound to the session, their access lists, and the value that
-/// means that there is no `sync`.
+/// Which nodes are bound to the session, their access lists, and the value that means that there is no
+/// `sync`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_nodes_are_patronis() {
     let zookeeper = ZooKeeper::start(ZooKeeperOptions::new(1)).await;
