@@ -282,7 +282,10 @@ impl World {
         let Some(now) = self.life_of_server(node) else { return };
         // While the answer to a schedule travels, its time of acceptance is unknown.
         if due.iter().all(|plan| plan.accepted && plan.epoch.is_some_and(|epoch| epoch != now)) {
-            self.violation("scheduled restart", format!("{name} restarts a server that came after"));
+            self.violation(
+                "scheduled restart",
+                format!("{name} restarts a server that came after"),
+            );
         }
     }
 

@@ -195,9 +195,7 @@ async fn choose_start_mode(cycle: &mut Cycle<'_>) -> Result<StartMode, String> {
             let upstream = choose_upstream(cycle, &holder).filter(|_| may_follow);
             Ok(StartMode::AsStandby(upstream))
         }
-        (Lock::Mine { .. }, false) => {
-            Ok(StartMode::AsStandby(remote_primary(cycle)))
-        }
+        (Lock::Mine { .. }, false) => Ok(StartMode::AsStandby(remote_primary(cycle))),
         (Lock::Free | Lock::Lost { .. } | Lock::Unseen { .. }, false) => {
             Ok(StartMode::AsStandby(None))
         }

@@ -425,11 +425,7 @@ fn the_order_of_the_changes() {
             from(bcd, 2, b, 1, bc, 1),
             vec![names(bc, 1), wait, record(bc, 1)],
         ),
-        (
-            "more names than voters",
-            from(b, 0, bcd, 3, bc, 1),
-            vec![record(bc, 1), names(bc, 1)],
-        ),
+        ("more names than voters", from(b, 0, bcd, 3, bc, 1), vec![record(bc, 1), names(bc, 1)]),
         ("slack in the names", from(bc, 1, bc, 2, bc, 1), vec![names(bc, 1)]),
         ("slack in the record", from(bc, 1, bc, 2, bc, 2), vec![record(bc, 0)]),
         ("all go", from(b, 0, b, 1, none, 1), vec![record(none, 0), names(none, 0)]),
@@ -438,31 +434,15 @@ fn the_order_of_the_changes() {
             from(bc, 1, bc, 1, b, 1),
             vec![names(b, 1), wait, record(b, 0)],
         ),
-        (
-            "some go, the record first",
-            from(bc, 0, bc, 2, b, 2),
-            vec![record(b, 0), names(b, 1)],
-        ),
+        ("some go, the record first", from(bc, 0, bc, 2, b, 2), vec![record(b, 0), names(b, 1)]),
         (
             "some come, more confirm",
             from(none, 0, none, 0, bc, 2),
             vec![names(bc, 2), wait, record(bc, 0)],
         ),
-        (
-            "some come, as many confirm",
-            from(b, 0, b, 1, bc, 1),
-            vec![record(bc, 1), names(bc, 1)],
-        ),
-        (
-            "more are to confirm",
-            from(bc, 1, bc, 1, bc, 2),
-            vec![names(bc, 2), wait, record(bc, 0)],
-        ),
-        (
-            "fewer are to confirm",
-            from(bc, 0, bc, 2, bc, 1),
-            vec![record(bc, 1), names(bc, 1)],
-        ),
+        ("some come, as many confirm", from(b, 0, b, 1, bc, 1), vec![record(bc, 1), names(bc, 1)]),
+        ("more are to confirm", from(bc, 1, bc, 1, bc, 2), vec![names(bc, 2), wait, record(bc, 0)]),
+        ("fewer are to confirm", from(bc, 0, bc, 2, bc, 1), vec![record(bc, 1), names(bc, 1)]),
     ];
     for (what, came, expected) in table {
         assert_eq!(came, expected, "{what}");

@@ -80,7 +80,7 @@ fn write(data_dir: &Path) -> std::io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-/// A named pipe without a reader simulates the disk that does not answer.
+    /// A named pipe without a reader simulates the disk that does not answer.
     /// the duration is reported. A named pipe without a reader simulates the disk.
     #[test]
     fn a_write_without_an_end_is_noticed() {

@@ -181,10 +181,7 @@ async fn custom_replica_methods_are_tried_in_order() {
     node.change(|settings| settings.create_replica_methods = vec!["first".into()]);
     let error =
         node.pg.clone_from(&node.upstream(), CloneMethod::ConfiguredMethods).await.unwrap_err();
-    assert!(
-        error.to_string().ends_with("status: 1; the agent's log has its output"),
-        "{error}"
-    );
+    assert!(error.to_string().ends_with("status: 1; the agent's log has its output"), "{error}");
     let has = |name: &str| node.data().join(name).exists();
     assert!(has("PG_VERSION") && !has("base"), "the old data are back");
     node.pg.remove_data_dir().await.unwrap();

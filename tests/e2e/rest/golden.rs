@@ -192,7 +192,11 @@ async fn changes_of_the_leader(replay: &mut Replay) {
                 let (one, other) = tokio::join!(replay.send(&now), replay.send(&now));
                 let answer = replay.ours("Successfully switched over to \"beta\"");
                 for reply in [one, other] {
-                    assert_eq!((reply.code(), &reply.body), (200, &answer), "both report the success");
+                    assert_eq!(
+                        (reply.code(), &reply.body),
+                        (200, &answer),
+                        "both report the success"
+                    );
                 }
                 replay.settled("beta").await;
             }

@@ -213,7 +213,11 @@ impl World {
         let may_lose = self.operations.has_fault(Fault::PowerLost) && !self.is_synchronous();
         if let Some(tip) = self.primary().and_then(|node| self.tip(node)).filter(|_| !may_lose) {
             let is_upgrade = self.operations.is(OperationKind::Upgrade);
-            let rule = if is_upgrade { "complete data after an upgrade" } else { "complete data after a restore" };
+            let rule = if is_upgrade {
+                "complete data after an upgrade"
+            } else {
+                "complete data after a restore"
+            };
             self.check_acknowledged(rule, tip, "the data of the last primary");
         }
     }

@@ -234,7 +234,10 @@ impl World {
     fn watch_undone_operation(&mut self, node: usize, what: &str, effect: Effect, number: usize) {
         let place = format!("{}: {what}", self.nodes[node].name);
         if self.operations.is_store_damaged && effect != Effect::Request {
-            self.violation("an undone operation stays undone", format!("the operation begins again ({place})"));
+            self.violation(
+                "an undone operation stays undone",
+                format!("the operation begins again ({place})"),
+            );
         } else if !self.operations.is_store_damaged
             && self.operations.step == Some(OperationStep::Running)
         {

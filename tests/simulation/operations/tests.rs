@@ -42,7 +42,8 @@ impl Report {
         // Neither a saved configuration nor an absent member may end an operation.
         let should_decide = !matches!(case.scenario, Scenario::CancelledLate | Scenario::FailsLate);
         let is_wrong = !has_struck && run.is_decided != should_decide;
-        let wrong = is_wrong.then(|| ("outcome".to_owned(), format!("decided: {}", run.is_decided)));
+        let wrong =
+            is_wrong.then(|| ("outcome".to_owned(), format!("decided: {}", run.is_decided)));
         if let Some((rule, what)) = run.failed.or(wrong) {
             let place = run.struck.unwrap_or_else(|| "no effect".to_owned());
             let failure = format!("{case:?} at \"{place}\": {rule}: {what}");
