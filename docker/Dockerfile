@@ -1,4 +1,4 @@
-# hathi and PostgreSQL, for one node of a cluster. scripts/image builds it for each major version; or, from the
+# hathi and PostgreSQL, for one node of a cluster. docker/scripts/image builds it for each major version; or, from the
 # root of the checkout:
 #
 #   docker build -t hathi:local -f docker/Dockerfile .

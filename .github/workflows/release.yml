@@ -43,7 +43,7 @@ jobs:
       - name: scripts/release
         run: |
           scripts/release --out /tmp/release
-          scripts/release-smoke /tmp/release
+          tests/scripts/release-smoke /tmp/release
 
       - uses: actions/upload-artifact@v4
         with:
@@ -66,11 +66,11 @@ jobs:
           name: unsigned
           path: /tmp/release
 
-      - name: scripts/sign
+      - name: docker/scripts/sign
         env:
           HATHI_KEY: ${{ secrets.HATHI_KEY }}
           HATHI_KEY_PASSPHRASE: ${{ secrets.HATHI_KEY_PASSPHRASE }}
-        run: scripts/sign <(printenv HATHI_KEY) /tmp/release
+        run: docker/scripts/sign <(printenv HATHI_KEY) /tmp/release
 
       - name: A draft of the release
         env:

@@ -6,7 +6,7 @@ fullnameOverride: ""
 replicas: 3
 
 image:
-  # The image that scripts/image builds, in your registry.
+  # The image that docker/scripts/image builds, in your registry.
   repository: hathi
   tag: pg15
   # During a major upgrade: the tag with the old version of PostgreSQL, whose programs the Pods then have too.

@@ -1,4 +1,4 @@
-# A Kubernetes of one node, for tests. scripts/kubernetes-node builds and starts it, and mounts Kubernetes' programs.
+# A Kubernetes of one node, for tests. docker/scripts/kubernetes-node builds and starts it, and mounts Kubernetes' programs.
 
 # The first container of each Pod, which holds its namespaces.
 FROM debian:bookworm-slim AS pause

@@ -1,4 +1,4 @@
-# Packs the files that scripts/package has prepared. The scriptlets are the scripts of the Debian package.
+# Packs the files that docker/scripts/package has prepared. The scriptlets are the scripts of the Debian package.
 
 # The files stay as they are, and the package does not depend on the machine or on the time of the build.
 %global __os_install_post %{nil}

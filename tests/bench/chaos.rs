@@ -3,7 +3,7 @@
 //! `--guard` change.
 //!
 //! ```text
-//! scripts/chaos --seed N --minutes M --store raft|etcd|consul|zookeeper|redis|kubernetes --mode async|sync|quorum|fast|failsafe --nodes 3
+//! tests/scripts/chaos --seed N --minutes M --store raft|etcd|consul|zookeeper|redis|kubernetes --mode async|sync|quorum|fast|failsafe --nodes 3
 //!               [--agent hathi|patroni] [--guard off] [--ttl SECONDS] [--only FAULT,...] [--schedule COUNT] [--defects all|DEFECT[+DEFECT],...]
 //! ```
 //! Exit codes: 0 (clean), 1 (two writers, or a false forecast), 2 (in doubt), 64 (no such option), 77 (this machine or user
@@ -17,7 +17,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::process::ExitCode;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-const USAGE: &str = "usage: scripts/chaos [--seed N] [--minutes M] \
+const USAGE: &str = "usage: tests/scripts/chaos [--seed N] [--minutes M] \
 [--store raft|etcd|consul|zookeeper|redis|kubernetes] [--mode async|sync|quorum|fast|failsafe] [--nodes N] [--agent hathi|patroni] [--guard on|off] \
 [--ttl SECONDS] [--only FAULT,...] [--schedule COUNT] [--defects all|DEFECT[+DEFECT],...]";
 
@@ -217,6 +217,6 @@ fn hathi_binary() -> Result<String, String> {
     let own = std::env::current_exe().map_err(|e| e.to_string())?;
     let beside = own.parent().map(|p| p.join("hathi"));
     let beside = beside.filter(|p| p.exists());
-    let beside = beside.ok_or("there is no hathi beside this program: scripts/chaos builds it")?;
+    let beside = beside.ok_or("there is no hathi beside this program: tests/scripts/chaos builds it")?;
     Ok(beside.display().to_string())
 }

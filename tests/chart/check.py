@@ -1,4 +1,4 @@
-"""Tests of the Helm chart that need no Kubernetes. `scripts/manifests --check` runs them."""
+"""Tests of the Helm chart that need no Kubernetes. `docker/scripts/manifests --check` runs them."""
 import json
 import os
 import re

@@ -3,14 +3,14 @@
 use crate::neighbours::{check_row, version};
 use std::process::Command;
 
-/// Runs a program of `scripts/`. It inherits `HATHI_BINARY`.
+/// Runs a script, by its path in the checkout. It inherits `HATHI_BINARY`.
 fn succeeds(script: &str, arguments: &[&str]) {
     succeeds_on("bookworm", script, arguments);
 }
 
 /// The same with containers of this release of Debian.
 fn succeeds_on(debian: &str, script: &str, arguments: &[&str]) {
-    let mut command = Command::new(crate::checkout().join("scripts").join(script));
+    let mut command = Command::new(crate::checkout().join(script));
     command.env("DEBIAN", debian);
     // The tests' directory in memory cannot hold the devices of a root file system.
     let status = command.args(arguments).env_remove("TMPDIR").status().expect("the script starts");
@@ -19,51 +19,58 @@ fn succeeds_on(debian: &str, script: &str, arguments: &[&str]) {
 
 #[test]
 fn the_reference_and_the_alert_rules_are_right() {
-    succeeds("book", &["--sources"]);
+    succeeds("scripts/book", &["--sources"]);
 }
 
 #[test]
 fn the_book_is_built() {
     let output = tempfile::tempdir().expect("a directory");
-    succeeds("book", &[output.path().to_str().expect("a path in UTF-8")]);
+    succeeds("scripts/book", &[output.path().to_str().expect("a path in UTF-8")]);
 }
 
 #[test]
 fn each_compose_file_makes_a_cluster() {
-    succeeds("docker-smokes", &[]);
+    succeeds("tests/scripts/docker-smokes", &[]);
 }
 
 #[test]
 fn each_operation_on_pods_keeps_the_rows() {
-    succeeds("manifests", &["--check"]);
-    succeeds("docker-bases", &["--debian"]);
+    succeeds("docker/scripts/manifests", &["--check"]);
+    succeeds("docker/scripts/docker-bases", &["--debian"]);
     let arguments = "kubernetes one_patroni configmaps endpoints book values smoke api_server_away";
-    succeeds("../docker/smoke", &Vec::from_iter(arguments.split(' ')));
+    succeeds("docker/smoke", &Vec::from_iter(arguments.split(' ')));
 }
 
 #[test]
 fn each_operation_of_the_book_works_on_pods() {
-    succeeds("docker-bases", &["--debian"]);
+    succeeds("docker/scripts/docker-bases", &["--debian"]);
     succeeds(
-        "../docker/smoke",
+        "docker/smoke",
         &["kubernetes", "backups", "upgrades", "secrets", "settings", "nodes"],
     );
 }
 
 #[test]
 fn the_files_of_the_packages_are_right() {
-    succeeds("package-smoke", &["files", crate::hathi()]);
+    succeeds("tests/scripts/package-smoke", &["files", crate::hathi()]);
 }
 
 #[test]
 fn the_packages_are_installed_by_dpkg() {
-    succeeds("package-smoke", &["deb", crate::hathi(), &crate::earlier_hathi().to_string_lossy()]);
+    succeeds(
+        "tests/scripts/package-smoke",
+        &["deb", crate::hathi(), &crate::earlier_hathi().to_string_lossy()],
+    );
 }
 
 #[test]
 fn the_packages_are_installed_on_debian_13() {
     let earlier = crate::earlier_hathi();
-    succeeds_on("trixie", "package-smoke", &["deb", crate::hathi(), &earlier.to_string_lossy()]);
+    succeeds_on(
+        "trixie",
+        "tests/scripts/package-smoke",
+        &["deb", crate::hathi(), &earlier.to_string_lossy()],
+    );
     let ask = "docker run --rm --network none hathi-systemd:trixie";
     let [systemd, openssl] = ["systemctl --version", "openssl version"]
         .map(|command| version(&format!("{ask} {command}")));
@@ -75,17 +82,20 @@ fn the_packages_are_installed_on_debian_13() {
 
 #[test]
 fn the_packages_are_installed_from_a_signed_repository() {
-    succeeds("repository-smoke", &[crate::hathi()]);
+    succeeds("tests/scripts/repository-smoke", &[crate::hathi()]);
 }
 
 #[test]
 fn the_packages_are_installed_by_rpm() {
-    succeeds("package-smoke", &["rpm", crate::hathi(), &crate::earlier_hathi().to_string_lossy()]);
+    succeeds(
+        "tests/scripts/package-smoke",
+        &["rpm", crate::hathi(), &crate::earlier_hathi().to_string_lossy()],
+    );
 }
 
 #[test]
 fn the_packages_are_installed_by_ansible() {
-    succeeds("ansible-smoke", &[crate::hathi()]);
+    succeeds("tests/scripts/ansible-smoke", &[crate::hathi()]);
 }
 
 #[test]

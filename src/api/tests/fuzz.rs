@@ -1,5 +1,5 @@
 //! Fuzzing of all input from outside: no panic, no 500, no hang. The number of inputs is fixed;
-//! `HATHI_FUZZ_CASES=10000000 scripts/fuzz` runs for a night. The inputs are changed known ones: pieces are
+//! `HATHI_FUZZ_CASES=10000000 tests/scripts/fuzz` runs for a night. The inputs are changed known ones: pieces are
 //! inserted, removed or doubled. A failure prints the shortest input that still fails.
 
 use super::openapi::obedient;

@@ -50,7 +50,7 @@ async fn start_etcd_on(machines: &mut Machines, n: usize) -> String {
 fn each_page_has_a_test() {
     let contents = std::fs::read_to_string(crate::checkout().join("docs/SUMMARY.md")).unwrap();
     // scripts.rs has packages, containers and Kubernetes, and consumers.rs and backup_tools.rs run the examples of their pages.
-    // scripts/ansible-smoke performs the tasks of the last one.
+    // tests/scripts/ansible-smoke performs the tasks of the last one.
     let elsewhere = [
         "install.md",
         "containers.md",

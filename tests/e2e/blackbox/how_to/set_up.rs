@@ -17,7 +17,7 @@ const SUPERUSER: &str = "/postgresql/authentication/superuser/password";
 async fn the_tutorial() {
     let mut machines = Machines::new();
     let mut page = Runbook::open("get-started.md");
-    // scripts/package-smoke installs the package, and demo.rs runs the demo.
+    // tests/scripts/package-smoke installs the package, and demo.rs runs the demo.
     let [_install, version] = steps(&mut page, "1. Install hathi and PostgreSQL");
     page.blocks("If you have only one machine");
     for n in ALL {
