@@ -33,7 +33,7 @@ fn main() -> ExitCode {
     let refusal = files.and_then(|files| unsafe { files.become_owner() }.err());
     choose_temp_dir();
     // This must be the first use of OpenSSL. Otherwise it frees its tables when the process exits, while other threads
-    // may still use them (findings/openssl-sha-keeps-exit-handler.sh).
+    // may still use them (tests/upstream/openssl-sha-keeps-exit-handler.sh).
     openssl::init();
     let done = match (&command, refusal) {
         (Some(CliCommand::Ctl(arguments)), refusal) => {

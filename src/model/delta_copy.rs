@@ -42,7 +42,7 @@ pub enum DeltaRefusal {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PendingStep {
     /// It was rewound. Without the WAL since the divergence, PostgreSQL would replay its own lost WAL again
-    /// (findings/rewind-replays-lost-wal.sh).
+    /// (tests/upstream/rewind-replays-lost-wal.sh).
     CheckWal,
     /// A proved delta copy is half applied. The rest needs no other server.
     ApplyDelta,

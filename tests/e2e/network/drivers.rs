@@ -19,7 +19,7 @@ async fn start_client(cluster: &Cluster, driver: &str) -> Option<Process> {
     // The string names a file of that node, and the death of a node ends each process that does so.
     let (code, said) = cluster.run_ctl(2, &format!("dsn --driver {driver}")).await;
     assert!(code == 0 && said.contains("sslmode="), "{said}");
-    // Twice 60 seconds would be all of a test's patience (findings/pgjdbc-tls-doubles-timeout.sh).
+    // Twice 60 seconds would be all of a test's patience (tests/upstream/pgjdbc-tls-doubles-timeout.sh).
     assert_eq!(said.contains("twice that time"), driver == "pgjdbc", "{said}");
     let dsn = said.lines().next().unwrap().replace("socketTimeout=60", "socketTimeout=10");
     let (insert, built) =

@@ -132,8 +132,8 @@ impl Promoter {
 /// Keeps those processes awake for whose sleep a promotion would wait.
 ///
 /// * The startup process sleeps for `wal_retrieve_retry_interval` if the request arrives together with the end of its
-///   stream (findings/promotion-sleeps-after-stream.sh). Its signal repeats the request.
-/// * The WAL summarizer of a quiet standby sleeps for up to 30 s (findings/promotion-waits-for-summarizer.sh). Without a
+///   stream (tests/upstream/promotion-sleeps-after-stream.sh). Its signal repeats the request.
+/// * The WAL summarizer of a quiet standby sleeps for up to 30 s (tests/upstream/promotion-waits-for-summarizer.sh). Without a
 ///   pending request, its signal only ends a wait.
 async fn wake_sleepers(postmaster: ProcessId) -> Infallible {
     const SIGNALS: [(&str, Signal); 2] =
