@@ -88,7 +88,7 @@ pub struct DecisionEntry {
     pub woken_by: Vec<String>,
     /// The task that ended before this cycle, and its result.
     pub ended: Option<TaskReport>,
-    /// The name of the situation that has decided, as docs/cycle.md lists it.
+    /// The name of the situation that has decided, as docs/internals/cycle.md lists it.
     pub situation: String,
     pub lock: LockState,
     /// The other member that holds the lock.

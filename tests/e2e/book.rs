@@ -89,7 +89,7 @@ fn pages_for_operators_use_their_words() {
         let words: Vec<&str> = words.map(|word| word.trim_matches('.')).collect();
         for &word in &words {
             if is_rule(word) || tests.contains(word) || word == "e2e" {
-                faults.push(format!("{page}: {word} belongs in a page of docker/internal-pages"));
+                faults.push(format!("{page}: {word} belongs in a page of docs/internals"));
             } else if word == "hathictl" && !NAME_HATHICTL.contains(&page.as_str()) {
                 faults.push(format!("{page}: write `hathi ctl` for `hathictl`"));
             }

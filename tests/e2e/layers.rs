@@ -1,4 +1,4 @@
-//! Keeps the drawing of the crates in docs/design.md true. The compiler holds each crate to its manifest, and these
+//! Keeps the drawing of the crates in docs/internals/design.md true. The compiler holds each crate to its manifest, and these
 //! tests hold the manifests to the design. They also hold the modules of `ha` and `agent` to the drawings in their
 //! lib.rs, and keep crates and functions from growing.
 
@@ -66,7 +66,7 @@ fn each_crate_uses_only_the_rows_below_its_own() {
     for used in packages.values_mut() {
         used.retain(|other| names.contains(other));
     }
-    assert_layers("docs/design.md", &packages);
+    assert_layers("docs/internals/design.md", &packages);
 }
 
 /// Returns the product code of a folder without comments, each file with the path of its module.

@@ -1,5 +1,5 @@
 //! The deterministic simulator: the core's real code in a world of models, virtual time and seeded faults.
-//! (docs/testing.md)
+//! (docs/internals/testing.md)
 //!
 //! ```text
 //! cargo test -p hathi-simulation               optimised, and nothing else of hathi is built

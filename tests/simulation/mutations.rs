@@ -1,5 +1,5 @@
 //! Checks that the simulator detects faults: each mutation of the core must be found within the default
-//! seeds. (docs/style.md, 2.8)
+//! seeds. (docs/internals/style.md, 2.8)
 
 use crate::new_cluster::FIRST_SEED as NEW_CLUSTER;
 use crate::old_store::FIRST_SEED as OLD_STORE;

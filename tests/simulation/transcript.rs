@@ -1,5 +1,5 @@
 //! Important scenarios as text: the commands above the line, and below it what happened. A change of
-//! behaviour is a diff. `UPDATE_TRANSCRIPTS=1` rewrites the part below the line. (docs/style.md, 2.8)
+//! behaviour is a diff. `UPDATE_TRANSCRIPTS=1` rewrites the part below the line. (docs/internals/style.md, 2.8)
 
 use crate::executor::Executor;
 use crate::slots::LogicalSlots;

@@ -5,7 +5,7 @@
 //!                    │ no: "not done in pause"   │ no: "looking again"
 //! ```
 //! An action that is refused leaves the loop state as it was, so the next cycle can come to the same decision.
-//! docs/cycle.md shows the tables of the demotions and of the releases, and a test holds the page to them.
+//! docs/internals/cycle.md shows the tables of the demotions and of the releases, and a test holds the page to them.
 
 use crate::context::Cycle;
 use crate::decision::{Action, Decision, DemotionCause, ReleaseCause};

@@ -2,7 +2,7 @@
 //!
 //! The first situation that applies decides the cycle. Some of them can also pass the cycle on, because they have put
 //! right what they found, or have asked and found nothing to do. Then the next one that applies decides.
-//! docs/cycle.md shows the order, and a test holds the page to it.
+//! docs/internals/cycle.md shows the order, and a test holds the page to it.
 
 use hathi_model::decision::Lock;
 

@@ -1,8 +1,8 @@
-//! Reads the tables of docs/cycle.md, which the tests of `situation` and `perform` hold to the code.
+//! Reads the tables of docs/internals/cycle.md, which the tests of `situation` and `perform` hold to the code.
 
 /// Returns the first `columns` cells, without their backquotes, of each row of the table whose head begins with `title`.
 pub fn rows(title: &str, columns: usize) -> Vec<Vec<String>> {
-    let page = include_str!("../../../docs/cycle.md");
+    let page = include_str!("../../../docs/internals/cycle.md");
     let head = format!("| {title} |");
     let table = page.lines().skip_while(|line| !line.starts_with(&head)).skip(2);
     let cells = |row: &str| {

@@ -1,4 +1,4 @@
-//! The table of stores and faults in docs/store-tests.md. Each suite that ran compares its column with
+//! The table of stores and faults in docs/internals/store-tests.md. Each suite that ran compares its column with
 //! the table, or writes it (`UPDATE_STORES=1`).
 
 use super::{Summary, TESTS};
@@ -72,7 +72,7 @@ const PASSED: &str = "✓";
 const CANNOT: &str = "–";
 
 fn page() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/store-tests.md")
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/internals/store-tests.md")
 }
 
 /// The cell of one store for a row with these tests.
@@ -135,30 +135,30 @@ fn with_column(old: &[Vec<String>], store: &str, summary: &Summary) -> Vec<Vec<S
     table
 }
 
-/// Compares the column `store` of docs/store-tests.md with this run of the suite, or writes it. The
+/// Compares the column `store` of docs/internals/store-tests.md with this run of the suite, or writes it. The
 /// caller passes the result of the largest suite, because a single server cannot suffer the faults
 /// that need three.
 pub fn check(store: &str, summary: &Summary) {
     every_fault_is_told();
     let update = std::env::var_os("UPDATE_STORES").is_some();
-    let lock = std::fs::File::open(page()).expect("docs/store-tests.md is there");
+    let lock = std::fs::File::open(page()).expect("docs/internals/store-tests.md is there");
     flock(&lock, FlockOperation::LockExclusive).expect("a lock");
-    let text = std::fs::read_to_string(page()).expect("docs/store-tests.md can be read");
+    let text = std::fs::read_to_string(page()).expect("docs/internals/store-tests.md can be read");
     let between = text.split_once(BEGIN).and_then(|(before, rest)| {
         let (table, after) = rest.split_once(END)?;
         Some((before, table, after))
     });
     let (before, table, after) =
-        between.expect("docs/store-tests.md has the two marks of the table");
+        between.expect("docs/internals/store-tests.md has the two marks of the table");
     let old = cells(table);
     let new = with_column(&old, store, summary);
     if update {
         let whole = format!("{before}{BEGIN}\n{}{END}{after}", written(&new));
-        std::fs::write(page(), whole).expect("docs/store-tests.md can be written");
+        std::fs::write(page(), whole).expect("docs/internals/store-tests.md can be written");
     } else {
         assert_eq!(
             old, new,
-            "docs/store-tests.md is not current: run the suites with UPDATE_STORES=1"
+            "docs/internals/store-tests.md is not current: run the suites with UPDATE_STORES=1"
         );
     }
 }
