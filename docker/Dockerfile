@@ -27,17 +27,19 @@ RUN apt-get update \
  && apt-get install -y --no-install-recommends protobuf-compiler libprotobuf-dev libssl-dev pkg-config \
  && rm -rf /var/lib/apt/lists/*
 ARG PROFILE=release
+# The stores, with commas in between.
+ARG FEATURES=full
 # The image needs no debug information; without it the dev profile is smaller and builds faster.
 ENV CARGO_PROFILE_DEV_DEBUG=none CARGO_INCREMENTAL=0 CARGO_TARGET_DIR=/target
 WORKDIR /hathi
 # The dependencies have a layer of their own.
 COPY --from=manifests /hathi .
 RUN echo 'fn main() {}' > src/main.rs \
- && cargo build --locked --features full --bin hathi --profile "$PROFILE"
+ && cargo build --locked --no-default-features --features "$FEATURES" --bin hathi --profile "$PROFILE"
 COPY . .
 # Cargo compares times, and the real sources may be older than the build of the empty ones.
 RUN find . -name '*.rs' -exec touch {} + \
- && cargo build --locked --features full --bin hathi --profile "$PROFILE" \
+ && cargo build --locked --no-default-features --features "$FEATURES" --bin hathi --profile "$PROFILE" \
  && cp /target/*/hathi /usr/local/bin/hathi
 
 FROM postgresql AS documents

@@ -9,11 +9,12 @@
 # For trying hathi, not for production: the passwords are in this file. See docker/README.md.
 
 x-node: &node
-  image: ${HATHI_IMAGE:-hathi:local}
+  image: ${HATHI_IMAGE:-hathi:zookeeper}
   build:
     context: ..
     dockerfile: docker/Dockerfile
     args:
+      FEATURES: zookeeper
       PROFILE: ${HATHI_PROFILE:-release}
   restart: on-failure
   stop_grace_period: 1m
