@@ -15,6 +15,7 @@ defaults:
 
 jobs:
   # This job runs the build scripts of all crates, so it never sees the key.
+  # It has no cache: no later tag could read it, and the tests compile with another profile.
   build:
     runs-on: ubuntu-24.04
     timeout-minutes: 300

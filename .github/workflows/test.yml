@@ -41,6 +41,15 @@ jobs:
         run: |
           git config --global --add safe.directory "$GITHUB_WORKSPACE"
           rustup toolchain install stable --no-self-update --profile minimal --component clippy,rustfmt
+          echo "RUST=$(rustc --version | cut -d' ' -f2)" >>"$GITHUB_ENV"
+
+      - uses: actions/cache@v4
+        with:
+          key: test${{ env.FULL }}-${{ env.RUST }}-${{ hashFiles('Cargo.lock', 'Cargo.toml') }}
+          restore-keys: test${{ env.FULL }}-${{ env.RUST }}-
+          path: |
+            /usr/local/cargo/registry
+            /var/cache/hathi/target
 
       # With it, set-up gets mdBook, and need not compile kube-apiserver.
       - uses: mamba-org/setup-micromamba@v2
@@ -56,6 +65,9 @@ jobs:
 
       - name: scripts/test
         run: scripts/test ${FULL:+"$FULL"}
+
+      - name: Keep only the dependencies
+        run: .github/keep-dependencies
 
       - name: Logs of the failed tests
         if: failure()
