@@ -217,6 +217,7 @@ fn hathi_binary() -> Result<String, String> {
     let own = std::env::current_exe().map_err(|e| e.to_string())?;
     let beside = own.parent().map(|p| p.join("hathi"));
     let beside = beside.filter(|p| p.exists());
-    let beside = beside.ok_or("there is no hathi beside this program: tests/scripts/chaos builds it")?;
+    let beside =
+        beside.ok_or("there is no hathi beside this program: tests/scripts/chaos builds it")?;
     Ok(beside.display().to_string())
 }
