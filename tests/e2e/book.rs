@@ -4,9 +4,6 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::process::Command;
 
-/// The families of rules in docs/spec.
-const FAMILIES: [&str; 8] = ["CFG", "CTL", "DCS", "HA", "INV", "PG", "PKG", "REST"];
-
 /// Words that readers stumbled over, and the former name of the file. Each is followed by what to write instead.
 const AVOIDED: [(&str, &str); 10] = [
     ("stands", "is written, or means"),
@@ -73,12 +70,6 @@ fn test_names() -> BTreeSet<String> {
     names
 }
 
-fn is_rule(word: &str) -> bool {
-    word.split_once('-').is_some_and(|(family, number)| {
-        FAMILIES.contains(&family) && number.starts_with(|c: char| c.is_ascii_digit())
-    })
-}
-
 #[test]
 fn pages_for_operators_use_their_words() {
     let tests = test_names();
@@ -88,7 +79,7 @@ fn pages_for_operators_use_their_words() {
         let words = text.split(|c: char| !c.is_alphanumeric() && !"_-.".contains(c));
         let words: Vec<&str> = words.map(|word| word.trim_matches('.')).collect();
         for &word in &words {
-            if is_rule(word) || tests.contains(word) || word == "e2e" {
+            if word.starts_with("INV-") || tests.contains(word) || word == "e2e" {
                 faults.push(format!("{page}: {word} belongs in a page of docs/internals"));
             } else if word == "hathictl" && !NAME_HATHICTL.contains(&page.as_str()) {
                 faults.push(format!("{page}: write `hathi ctl` for `hathictl`"));
@@ -130,13 +121,16 @@ fn one_thing_has_one_word() {
     assert!(faults.is_empty(), "\n{}", faults.join("\n"));
 }
 
-/// A new page takes the place of older text. The book's limit includes the pages for contributors, but not `spec`.
+/// A new page takes the place of older text. The book's limit includes the pages for contributors, except
+/// protocol.md and patroni.md, which have a limit of their own.
 #[test]
 fn the_readme_and_the_book_stay_short() {
     let count = |page: &Path| read(page).split_whitespace().count();
-    let folders = ["docs", "docs/reference", "docs/runbooks"].map(|it| crate::checkout().join(it));
+    let folders = ["docs", "docs/internals", "docs/reference", "docs/runbooks"]
+        .map(|it| crate::checkout().join(it));
     let files = folders.iter().flat_map(|it| std::fs::read_dir(it).expect("a directory")).flatten();
     let pages = files.map(|it| it.path()).filter(|it| it.extension().is_some_and(|it| it == "md"));
+    let pages = pages.filter(|it| !it.ends_with("protocol.md") && !it.ends_with("patroni.md"));
     let (readme, book) = (count(Path::new("README.md")), pages.map(|it| count(&it)).sum::<usize>());
     assert!(
         readme <= 1_100 && book <= 114_700,

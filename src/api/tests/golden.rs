@@ -274,20 +274,20 @@ fn wanted(state: &GoldenCapture, request: &str, member: &str, captured: &str) ->
     let document = map(state.body("GET /patroni", member).expect("a document"));
     let is = |key: &str, value: &str| document.get(key).and_then(Value::as_str) == Some(value);
     if method != "GET" && own.contains(&path.trim_start_matches('/')) {
-        // The same as for GET. (REST-454)
+        // Difference head-like-get: the same as for GET.
         let get = state.status(&format!("GET {target}"), member).unwrap_or("?");
         return wanted(state, &format!("GET {target}"), member, get);
     }
     if captured == "ERR" {
-        // Here is always an answer. (REST-457)
+        // Difference always-an-answer: there is always an answer.
         return "503".to_owned();
     }
     if target == "/replica?lag=nonsense" {
-        // An unreadable limit fails the check. (REST-466)
+        // Difference unreadable-lag: an unreadable limit fails the check.
         return "503".to_owned();
     }
     if target.contains("replication_state=") && captured == "200" {
-        // The parameter is honoured. (REST-360)
+        // Difference replication-state: the parameter is honoured.
         let value = if target.ends_with("streaming") { "streaming" } else { "in archive recovery" };
         return if is("replication_state", value) { "200" } else { "503" }.to_owned();
     }
@@ -295,7 +295,7 @@ fn wanted(state: &GoldenCapture, request: &str, member: &str, captured: &str) ->
         && !state.folder.join("dcs.json").exists();
     let readers = ["/read-only-sync", "/read-only-synchronous", "/read-only-quorum", "/readiness"];
     if primary_without_view && readers.contains(&path) {
-        // A primary needs no view. (REST-456)
+        // Difference primary-without-store: a primary needs no view.
         return "200".to_owned();
     }
     captured.to_owned()

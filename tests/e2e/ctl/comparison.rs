@@ -27,97 +27,109 @@ pub enum Difference {
     Usage,
 }
 
-/// The differences that are intended, with the requirement that says so. The test fails if one does not occur.
+/// The differences that are intended, by their names in docs/differences.md. The test fails if one does not occur.
 pub const INTENDED: &[(&str, Difference)] = {
     use Difference::{End, ExitCode, Failure, Line, Omitted, Refusal, Sorted, Text, Usage};
     &[
-        ("CTL-006", Usage),
-        ("CTL-015", End { of: "Available implementations: " }),
-        ("CTL-082", Sorted { after: "Which member do you want to reinitialize [" }),
+        ("usage", Usage),
+        ("available-stores", End { of: "Available implementations: " }),
+        ("order-of-names", Sorted { after: "Which member do you want to reinitialize [" }),
         (
-            "CTL-232",
+            "failed-demotion",
             Text {
                 theirs: "Failed to demote scripted cluster: Failed to demote",
                 ours: "Failed to demote",
             },
         ),
-        ("CTL-350", ExitCode { said: "Failed: ", theirs: 0, ours: 1 }),
-        ("CTL-350", ExitCode { said: "Switchover failed, details: ", theirs: 0, ours: 1 }),
-        ("CTL-350", ExitCode { said: "Failover failed, details: ", theirs: 0, ours: 1 }),
+        ("exit-status", ExitCode { said: "Failed: ", theirs: 0, ours: 1 }),
+        ("exit-status", ExitCode { said: "Switchover failed, details: ", theirs: 0, ours: 1 }),
+        ("exit-status", ExitCode { said: "Failover failed, details: ", theirs: 0, ours: 1 }),
         // A member ends the connection after the request, because it misses a certificate.
-        ("CTL-350", ExitCode { said: "Traceback (most recent call last):", theirs: 1, ours: 3 }),
-        ("CTL-350", ExitCode { said: "\tERROR, SQLSTATE: 22012", theirs: 0, ours: 1 }),
-        ("CTL-350", ExitCode { said: "\tERROR, SQLSTATE: connection failed", theirs: 0, ours: 1 }),
-        ("CTL-350", ExitCode { said: "\tNo connection ", theirs: 0, ours: 1 }),
-        ("CTL-352", Failure { said: "Traceback (most recent call last):" }),
-        ("CTL-352", Failure { said: "Max retries exceeded with url" }),
-        ("CTL-352", Line("Error: member ")),
-        ("CTL-352", Line("Error: cluster ")),
-        ("CTL-353", Line("  the server is not older than that")),
-        ("CTL-353", Line(": its tags forbid it to lead")),
-        ("CTL-356", Text { theirs: "100->200\nshared", ours: "100->200, shared" }),
         (
-            "CTL-357",
+            "exit-status",
+            ExitCode { said: "Traceback (most recent call last):", theirs: 1, ours: 3 },
+        ),
+        ("exit-status", ExitCode { said: "\tERROR, SQLSTATE: 22012", theirs: 0, ours: 1 }),
+        (
+            "exit-status",
+            ExitCode { said: "\tERROR, SQLSTATE: connection failed", theirs: 0, ours: 1 },
+        ),
+        ("exit-status", ExitCode { said: "\tNo connection ", theirs: 0, ours: 1 }),
+        ("one-line-errors", Failure { said: "Traceback (most recent call last):" }),
+        ("one-line-errors", Failure { said: "Max retries exceeded with url" }),
+        ("one-line-errors", Line("Error: member ")),
+        ("one-line-errors", Line("Error: cluster ")),
+        ("explained-refusal", Line("  the server is not older than that")),
+        ("explained-refusal", Line(": its tags forbid it to lead")),
+        ("tsv-line-break", Text { theirs: "100->200\nshared", ours: "100->200, shared" }),
+        (
+            "query-values",
             Text {
                 theirs: "0000-00-00 00:00:00\tERROR, SQLSTATE: the last operation didn't produce records (command \
                          status: CREATE TABLE)",
                 ours: "CREATE TABLE",
             },
         ),
-        ("CTL-357", Text { theirs: "True\t[1, 2]\tNone\tx", ours: "t\t{1,2}\t\tx" }),
-        ("CTL-357", Line("the second result")),
-        ("CTL-357", Refusal("invalid value 'html' for '--format")),
+        ("query-values", Text { theirs: "True\t[1, 2]\tNone\tx", ours: "t\t{1,2}\t\tx" }),
+        ("query-values", Line("the second result")),
+        ("query-values", Refusal("invalid value 'html' for '--format")),
         (
-            "CTL-358",
+            "unconfirmed-pause",
             Text {
                 theirs: "Success: cluster management is paused",
                 ours: "a, b, c members didn't recognized pause state after 11 seconds",
             },
         ),
-        ("CTL-358", ExitCode { said: "Success: cluster management is paused", theirs: 0, ours: 1 }),
-        // After CTL-358, which replaces the whole line.
         (
-            "CTL-201",
+            "unconfirmed-pause",
+            ExitCode { said: "Success: cluster management is paused", theirs: 0, ours: 1 },
+        ),
+        // After the unconfirmed pause, which replaces the whole line.
+        (
+            "pause-names-group",
             Text {
                 theirs: "management is paused\n",
                 ours: "management is paused in group 1 only\n",
             },
         ),
         (
-            "CTL-201",
+            "pause-names-group",
             Text {
                 theirs: "Error: Cluster is already paused",
                 ours: "Error: group 10: Cluster is already paused",
             },
         ),
-        ("CTL-360", Line(" - WARNING - no_such_key: unknown key, ignored")),
+        ("edit-config-warning", Line(" - WARNING - no_such_key: unknown key, ignored")),
         // The end of the request, and the cluster as it is then.
-        ("CTL-366", Line(" Switchover scheduled\n")),
-        ("CTL-366", Line(" Switchover scheduled at: ")),
-        ("CTL-366", Line("                    from: a\n")),
-        ("CTL-366", Line("                      to: b\n")),
+        ("scheduled-switchover", Line(" Switchover scheduled\n")),
+        ("scheduled-switchover", Line(" Switchover scheduled at: ")),
+        ("scheduled-switchover", Line("                    from: a\n")),
+        ("scheduled-switchover", Line("                      to: b\n")),
         (
-            "CTL-371",
+            "forms-of-time",
             Text {
                 theirs: "(e.g. ISO 8601)\n",
                 ours: "(e.g. ISO 8601): YYYY-MM-DDTHH:MM[:SS][+HH:MM], HH:MM, tomorrow HH:MM, in 2 hours, or now\n",
             },
         ),
-        ("CTL-372", Line(" is left out: it is not a member of ")),
-        ("CTL-372", Line("No member is reinitialized: with --force they have to be named")),
-        ("CTL-372", Line("No parameter waits for a restart on these members")),
-        ("CTL-392", Refusal(" each have a member ")),
+        ("selected-members", Line(" is left out: it is not a member of ")),
         (
-            "CTL-409",
+            "selected-members",
+            Line("No member is reinitialized: with --force they have to be named"),
+        ),
+        ("selected-members", Line("No parameter waits for a restart on these members")),
+        ("ambiguous-member", Refusal(" each have a member ")),
+        (
+            "yaml-lines",
             Text {
                 theirs: "'max_connections: 100->200\n\n    shared_preload_libraries: ->pg_stat_statements,auto_explain,pg_cron'",
                 ours: r#""max_connections: 100->200\nshared_preload_libraries: ->pg_stat_statements,auto_explain,pg_cron""#,
             },
         ),
-        ("CTL-389", Line(" ms without writes (")),
-        ("CTL-630", Line(" does not answer; its record may be out of date: ")),
-        ("CTL-724", Omitted(" (no recovery target specified)")),
-        ("CTL-780", Line(" The cluster ")),
+        ("time-without-writes", Line(" ms without writes (")),
+        ("outdated-record", Line(" does not answer; its record may be out of date: ")),
+        ("history-reason", Omitted(" (no recovery target specified)")),
+        ("survival-line", Line(" The cluster ")),
     ]
 };
 

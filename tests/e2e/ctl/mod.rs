@@ -10,7 +10,7 @@
 //! ```
 
 mod absent;
-mod comparison;
+pub mod comparison;
 mod embedded;
 mod explain_and_doctor;
 mod groups;

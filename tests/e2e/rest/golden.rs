@@ -29,7 +29,7 @@ async fn configuration(replay: &mut Replay) {
     let whole = replay.requests("PUT /config").remove(0);
     replay.same(&whole).await;
     for mut request in replay.requests("PATCH /config") {
-        // An unreadable value is stored only by force. (REST-477)
+        // Difference checked-config: an unreadable value is stored only by force.
         let is_unreadable = ["ttl as text", "postgresql is a string"];
         if is_unreadable.iter().any(|it| text(&request, "case").contains(it)) {
             assert_eq!(replay.send(&request).await.code(), 422, "{request}");
@@ -103,7 +103,7 @@ async fn restarts(replay: &mut Replay) {
     replay.all("POST /reload").await;
     for request in replay.requests("POST /restart and DELETE /restart") {
         match text(&request, "case") {
-            // The value counts, not only the key. (REST-458)
+            // Difference request-fields: the value counts, not only the key.
             "restart_pending false, none pending (the key alone counts)" => {
                 replay.other(&request, "200 OK", "restarted successfully").await;
             }
@@ -130,7 +130,7 @@ async fn restarts(replay: &mut Replay) {
     replay.settled("alpha").await;
     for request in replay.requests("POST /reinitialize") {
         if text(&request, "case") == "body is not JSON" {
-            // A refused request has no effect: the records stay healthy. (REST-458)
+            // Difference request-fields: a refused request has no effect: the records stay healthy.
             replay.same(&request).await;
             continue;
         }
@@ -148,7 +148,7 @@ async fn refusals(replay: &mut Replay) {
     let mut refused = false;
     for request in replay.requests("POST /switchover, refusals") {
         match text(&request, "case") {
-            // Scheduled requests are checked like any other. (REST-462)
+            // Difference checked-schedule: scheduled requests are checked like any other.
             "scheduled, wrong leader and unknown candidate: not checked" => {
                 replay
                     .other(&request, "412 Precondition Failed", "leader name does not match")
