@@ -205,7 +205,7 @@ fn check_ready(restore: &Restore, view: &ClusterView) -> Result<(), String> {
             Some(RestoreCheck::Ready { .. }) => continue,
             Some(RestoreCheck::Refused(why)) => why,
             None => {
-                "it does not answer; stop or update a Patroni or an older hathi there, or delete the Pod of a lost member"
+                "it does not answer; stop or replace a Patroni there, or delete the Pod of a lost member"
             }
         };
         return Err(format!("{name} cannot take part in the restore: {why}"));
@@ -284,13 +284,6 @@ impl OperationRequest for RestoreRequest<'_> {
         view: &ClusterView,
     ) -> Result<bool, CtlError> {
         check_ready(restore, view).map_err(CtlError::refused)?;
-        // An agent drops the fields that it does not know when it answers.
-        if restore.formation != self.formation {
-            return Err(CtlError::refused(format!(
-                "{} has an older hathi, which cannot restore a formation: update its agents",
-                driver.cluster.label()
-            )));
-        }
         print_plan(driver, restore);
         restored_version::plan(restore, view).iter().for_each(|it| driver.console.print_line(it));
         driver.print_consequences(restore, DataChange::Return, view);

@@ -184,7 +184,7 @@ fn obstacles(upgrade: &Upgrade, view: &ClusterView) -> Vec<String> {
                 }
             }
             Some(_) | None => obstacles.push(format!(
-                "{name}: it does not answer; if it runs Patroni or an older hathi, replace that, or stop it so that it is copied afterwards"
+                "{name}: it does not answer; if it runs Patroni, replace that, or stop it so that it is copied afterwards"
             )),
         }
     }

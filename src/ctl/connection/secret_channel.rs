@@ -37,8 +37,7 @@ pub async fn ask_member(
         Ok(Response::Refused(why)) => why,
         Ok(response) => return Ok(response),
         Err(CallError::NotAccepted) => {
-            "it runs Patroni or an earlier hathi, or its file has another secret than this node's"
-                .to_owned()
+            "it runs Patroni, or its file has another secret than this node's".to_owned()
         }
         Err(CallError::Connection(why)) => format!("{address}: {why}"),
     };

@@ -13,7 +13,6 @@ use futures::StreamExt;
 use hathi_dcs::{ClusterView, Expect, Member, timestamp};
 use hathi_model::cluster_settings::ClusterSettings;
 use hathi_model::command::{OperatorReply, SwitchoverRequest};
-use http::StatusCode;
 use serde_json::{Value, json};
 use std::convert::Infallible;
 use std::time::{Duration, Instant};
@@ -22,8 +21,6 @@ use std::time::{Duration, Instant};
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(600);
 /// Time between two reads of the leader's preparation.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
-/// Text of a server that is too old for `/switchover`.
-const UNSUPPORTED: &str = "Server does not support this operation";
 
 /// Sends the request and returns how it ended, with the status and the text of the REST API.
 ///
@@ -150,13 +147,9 @@ async fn send_to_member(
     request: &SwitchoverRequest,
 ) -> Result<OperatorReply, MemberError> {
     let document = request_body(request);
-    let send = |path| context.members.post_long_running(member, path, &document, REQUEST_TIMEOUT);
-    let mut answer = send(if request.switchover { "switchover" } else { "failover" }).await?;
-    let is_old =
-        answer.status == StatusCode::NOT_IMPLEMENTED && body(&answer).contains(UNSUPPORTED);
-    if request.switchover && is_old {
-        answer = send("failover").await?;
-    }
+    let path = if request.switchover { "switchover" } else { "failover" };
+    let answer =
+        context.members.post_long_running(member, path, &document, REQUEST_TIMEOUT).await?;
     let reply =
         OperatorReply::new(answer.status.as_u16(), body(&answer)).with_reasons(reasons(&answer));
     Ok(OperatorReply { times: steps_ms(&answer), ..reply })

@@ -153,10 +153,7 @@ const REPLIES: &[Step] = &[
     Step::Call("demote-cluster scripted --host 10.0.0.9 --force"),
     // The members take the request, and their records never tell of the pause.
     Step::Call("pause scripted --wait"),
-    Step::Replies(&[
-        ("a", "POST /switchover", 501, "Server does not support this operation"),
-        ("a", "POST /failover", 200, "Successfully failed over to \"b\""),
-    ]),
+    Step::Replies(&[("a", "POST /switchover", 200, "Successfully failed over to \"b\"")]),
     Step::Call("switchover scripted --force"),
     Step::Replies(&[("a", "POST /failover", 412, "failover is not possible")]),
     Step::Call("failover scripted --candidate c --force"),
