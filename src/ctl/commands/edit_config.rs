@@ -14,7 +14,7 @@ mod programs;
 
 use super::diff::fetch_profile;
 use crate::connection::{Cluster, Context};
-use crate::operations::dangers;
+use crate::operations::preflight;
 use crate::outcome::{CtlError, Outcome};
 use crate::reports::reported_problem::LONG_TIMEOUT;
 use check::ConfigCheck;
@@ -79,7 +79,7 @@ pub async fn run(
             Err(error) => return Err(error),
         }
         // Scripts need `--force` to avoid the question, so it does not overrule this.
-        dangers::check_config(context, &view, &after).await?;
+        preflight::check_config(context, &view, &after).await?;
         if arguments.dry_run {
             return Ok(report_result(context, true, after));
         }

@@ -3,7 +3,7 @@
 use crate::connection::{Cluster, Context, MemberError};
 use crate::model::cluster_health::vanished_names;
 use crate::model::{dynamic_settings, groups};
-use crate::operations::{dangers, replies, selection};
+use crate::operations::{preflight, replies, selection};
 use crate::outcome::{CtlError, Outcome};
 use crate::reports::member_status::fetch_status;
 use futures::StreamExt;
@@ -98,7 +98,7 @@ pub async fn run(
 
 /// Checks that the end of the pause neither makes a second primary nor discards the commits of one.
 async fn check_resume(context: &Context<'_>, view: &ClusterView) -> Result<(), CtlError> {
-    dangers::check_no_unmanaged_primary(context, view, "; --force ends it all the same").await?;
+    preflight::check_no_unmanaged_primary(context, view, "; --force ends it all the same").await?;
     let Some(leader) = view.leader_name() else {
         let absent = vanished_names(view).join(", ");
         if !absent.is_empty() {

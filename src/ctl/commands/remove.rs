@@ -2,7 +2,7 @@
 
 use crate::connection::Context;
 use crate::console::Console;
-use crate::operations::dangers;
+use crate::operations::preflight;
 use crate::outcome::{CtlError, Outcome};
 use crate::output::Format;
 use crate::output::cluster_table;
@@ -41,7 +41,7 @@ pub async fn run(context: &Context<'_>, arguments: &RemoveArguments) -> Result<O
     let view = cluster.load_view().await?;
     cluster_table::print(console, &cluster.with_view(&view), arguments.format);
     // The pause is among the records.
-    dangers::check_no_unmanaged_primary(context, &view, "").await?;
+    preflight::check_no_unmanaged_primary(context, &view, "").await?;
     let label = cluster.label();
     if arguments.force {
         if let Some(leader) = view.leader_name() {

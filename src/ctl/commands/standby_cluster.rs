@@ -4,7 +4,7 @@ use crate::connection::{Cluster, Context, FORCED_CONFIG};
 use crate::console::Console;
 use crate::model::cluster_health::missing_source;
 use crate::operations::ongoing_operation::OngoingOperation;
-use crate::operations::{dangers, replies};
+use crate::operations::{preflight, replies};
 use crate::outcome::{CtlError, Outcome};
 use crate::output::cluster_table;
 use crate::plan::{self, PlannedOperation};
@@ -149,7 +149,7 @@ async fn change_role(context: &Context<'_>, change: &RoleChange<'_>) -> Result<O
     let patch = Map::from_iter([("standby_cluster".to_owned(), change.standby_cluster.clone())]);
     let after = view.config.as_ref().and_then(|config| apply_patch(&config.value, &patch));
     if let Some(after) = after.filter(|_| change.is_checked) {
-        dangers::check_config(context, &view, &after).await?;
+        preflight::check_config(context, &view, &after).await?;
     }
     let path = if change.is_checked { "config" } else { FORCED_CONFIG };
     let answer =

@@ -4,7 +4,7 @@ use crate::connection::{Cluster, Context, GROUP_IS_REQUIRED};
 use crate::console::Console;
 use crate::model::{dynamic_settings, schedule};
 use crate::operations::ongoing_operation::OngoingOperation;
-use crate::operations::{dangers, leader_change, replies};
+use crate::operations::{leader_change, preflight, replies};
 use crate::outcome::{CtlError, Outcome};
 use crate::output::cluster_table;
 use crate::plan::{self, PlannedOperation};
@@ -284,7 +284,7 @@ pub(super) async fn send_request(
     view: &ClusterView,
     request: &SwitchoverRequest,
 ) -> Result<OperatorReply, CtlError> {
-    dangers::check_no_unmanaged_primary(context, view, "").await?;
+    preflight::check_no_unmanaged_primary(context, view, "").await?;
     let text =
         format!("The cluster goes on with the {}; `list` shows how it ends", request.action());
     let ongoing = OngoingOperation::new(text);
