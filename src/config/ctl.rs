@@ -14,8 +14,8 @@ use std::path::Path;
 pub struct CtlConfig {
     /// The cluster that commands use if their arguments name none.
     pub scope: Option<String>,
-    /// `service` unless given.
-    pub namespace: String,
+    /// `None`: not given. See [`Self::namespace`].
+    pub given_namespace: Option<String>,
     /// `None`: neither the configuration nor a URL names a DCS.
     pub dcs: Option<DcsSection>,
     /// How to send requests to members.
@@ -24,6 +24,13 @@ pub struct CtlConfig {
     pub citus: Option<CitusSection>,
     /// The members' own REST API as the node's file has it: `http://host:port`; `None` in `patronictl.yaml`.
     pub own_api: Option<String>,
+}
+
+impl CtlConfig {
+    /// Returns the namespace in force.
+    pub fn namespace(&self) -> &str {
+        self.given_namespace.as_deref().unwrap_or(stores::DEFAULT_NAMESPACE)
+    }
 }
 
 /// Loads the configuration. `url` replaces every DCS section. Without a file, an empty configuration is no
@@ -64,7 +71,7 @@ pub fn load_ctl(
     });
     Ok(CtlConfig {
         scope: reader.get("scope").text(),
-        namespace: stores::namespace(&reader, dcs.as_ref().map(DcsSection::name)),
+        given_namespace: stores::given_namespace(&reader, dcs.as_ref().map(DcsSection::name)),
         dcs,
         ctl,
         citus: citus::read(&reader.get("citus")),
@@ -113,7 +120,7 @@ mod tests {
             &[("PATRONI_NAMESPACE", "ns")],
             None,
         );
-        assert_eq!((config.scope.as_deref(), config.namespace.as_str()), (Some("batman"), "ns"));
+        assert_eq!((config.scope.as_deref(), config.namespace()), (Some("batman"), "ns"));
         assert_eq!(config.dcs.map(|dcs| dcs.name()), Some("etcd3"));
         assert_eq!(config.ctl.authentication.unwrap().username, "u");
     }
@@ -125,7 +132,7 @@ mod tests {
         let Some(DcsSection::Redis(redis)) = config.dcs else { panic!("no redis") };
         assert_eq!(redis.hosts[0].to_string(), "c:6379");
         assert_eq!(redis.password.unwrap().expose(), "old");
-        assert_eq!(config.namespace, "other");
+        assert_eq!(config.namespace(), "other");
         assert_eq!(loaded("scope: x\n", &[], None).dcs, None);
     }
 }

@@ -39,10 +39,17 @@ fn check_backend(section: &str, compiled_stores: &[&str]) -> Result<(), String> 
 
 /// Reads the prefix of the keys in the DCS: the top-level `namespace`, else that in the section of the store.
 pub(super) fn namespace(root: &Reader<'_>, store: Option<&str>) -> String {
+    given_namespace(root, store).unwrap_or_else(|| DEFAULT_NAMESPACE.to_owned())
+}
+
+pub(super) const DEFAULT_NAMESPACE: &str = "service";
+
+/// Returns the namespace that the configuration names, if it names one.
+pub(super) fn given_namespace(root: &Reader<'_>, store: Option<&str>) -> Option<String> {
     // That of Kubernetes is no prefix, and Patroni has no Redis.
     let store = store.filter(|store| !["kubernetes", "redis"].contains(store));
     let inner = store.and_then(|store| root.get(store).get("namespace").text());
-    root.get("namespace").text().or(inner).unwrap_or_else(|| "service".to_owned())
+    root.get("namespace").text().or(inner)
 }
 
 /// Reads the selected section. `None`: there is no usable one, and the reason was reported.

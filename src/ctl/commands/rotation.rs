@@ -267,7 +267,7 @@ impl RotationRun<'_> {
                 previous_password: Some(Secret::new(&new)),
                 ..raft.clone()
             };
-            let scope = Scope::new(&self.context.config.namespace, &self.cluster.name);
+            let scope = Scope::new(self.context.config.namespace(), &self.cluster.name);
             let store = hathi_stores::administer(&section, scope).map_err(|why| failed(&why))?;
             let told = store.set_witness_passwords(&passwords, self.cluster.deadline()).await;
             told.map_err(|why| failed(&CtlError::from(why)))?;

@@ -249,7 +249,7 @@ impl<'a> Context<'a> {
                 node_files::hint()
             )));
         };
-        self.connect_to(section, &self.config.namespace, name)
+        self.connect_to(section, self.config.namespace(), name)
     }
 
     /// Connects to a cluster in this DCS, whatever the configuration names.
@@ -276,7 +276,7 @@ impl<'a> Context<'a> {
     ) -> Result<Cluster, CtlError> {
         match &cluster.section {
             Some(section) if group != cluster.group => {
-                let scope = Scope::new(&self.config.namespace, &cluster.name);
+                let scope = Scope::new(self.config.namespace(), &cluster.name);
                 self.open(section, scope.with_group(group))
             }
             Some(_) | None => Ok(cluster.clone()),

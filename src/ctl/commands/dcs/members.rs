@@ -51,7 +51,7 @@ fn administer(
     context: &Context<'_>,
     cluster: &Cluster,
 ) -> Result<Arc<dyn EmbeddedStore>, CtlError> {
-    let scope = Scope::new(&context.config.namespace, &cluster.name);
+    let scope = Scope::new(context.config.namespace(), &cluster.name);
     hathi_stores::administer(raft_section(context)?, scope)
         .map_err(|why| CtlError::refused(why.to_string()))
 }
@@ -104,7 +104,7 @@ pub async fn remove(
         .filter_map(|other| hathi_config::Address::parse(&other.address, None))
         .collect();
     let section = DcsSection::Raft(RaftSection { partner_addrs, ..raft_section(context)?.clone() });
-    let remaining = context.connect_to(&section, &context.config.namespace, &cluster.name)?;
+    let remaining = context.connect_to(&section, context.config.namespace(), &cluster.name)?;
     let rest = Voters::count(
         others.filter(|other| other.is_voter).map(|other| other.gone_since.is_none()),
     );

@@ -54,7 +54,7 @@ pub async fn run(
     arguments: &MoveArguments,
 ) -> Result<Outcome, CtlError> {
     let console = context.console;
-    let (section, namespace) = read_target(context, &arguments.to)?;
+    let (section, namespace) = read_target(&arguments.to, context.config.namespace())?;
     let target = context.connect_to(&section, &namespace, &source.name)?;
     let servers: Vec<_> =
         hathi_stores::servers(&section).await.iter().map(ToString::to_string).collect();
@@ -170,8 +170,9 @@ pub async fn run(
     Ok(Outcome::Done)
 }
 
-/// The variables of the environment describe the old DCS, and are not read.
-fn read_target(context: &Context<'_>, to: &str) -> Result<(DcsSection, String), CtlError> {
+/// Returns the new DCS and its namespace, which is `old_namespace` unless `to` names one. The variables of the
+/// environment describe the old DCS, and are not read.
+fn read_target(to: &str, old_namespace: &str) -> Result<(DcsSection, String), CtlError> {
     let url =
         to.contains("://").then(|| DcsUrl::parse(to)).transpose().map_err(CtlError::refused)?;
     let file = url.is_none().then_some(Path::new(to));
@@ -181,12 +182,11 @@ fn read_target(context: &Context<'_>, to: &str) -> Result<(DcsSection, String), 
         url.as_ref(),
         hathi_stores::COMPILED_STORES,
     );
-    let CtlConfig { dcs, namespace, .. } =
+    let CtlConfig { dcs, given_namespace, .. } =
         loaded.map_err(|why| CtlError::refused(format!("--to: {why}")))?;
     let section =
         dcs.ok_or_else(|| CtlError::refused(format!("--to: {to} has no section of a DCS")))?;
-    // The default stands for "as before".
-    Ok((section, if namespace == "service" { context.config.namespace.clone() } else { namespace }))
+    Ok((section, given_namespace.unwrap_or_else(|| old_namespace.to_owned())))
 }
 
 /// An agent knows of the pause from a file in its data directory, so each member must have one, and be there.
@@ -311,6 +311,15 @@ fn instructions(section: &DcsSection, cluster: &str) -> String {
 #[cfg(test)]
 mod tests {
     use crate::model::cluster_health::tests::cluster;
+
+    #[test]
+    fn a_namespace_that_is_named_counts_even_if_it_is_the_default() {
+        for (path, expected) in [("/service", "service"), ("/other", "other"), ("", "old")] {
+            let (_, namespace) =
+                super::read_target(&format!("raft://127.0.0.1:2222{path}"), "old").unwrap();
+            assert_eq!(namespace, expected);
+        }
+    }
 
     #[test]
     fn a_move_waits_for_the_records_of_the_leader() {
