@@ -246,18 +246,14 @@ fn has_unpaused_leader(view: &ClusterView) -> bool {
 }
 
 async fn set_pause(cluster: &Cluster, pause: bool) -> Result<(), CtlError> {
-    let view = cluster.load_view().await?;
-    let Some(mut config) = view.config.clone().filter(|_| is_paused(&view) != pause) else {
-        return Ok(());
+    let change = |config: &mut serde_json::Map<_, _>, view: &ClusterView| {
+        match (is_paused(view), pause) {
+            (false, true) => config.insert("pause".to_owned(), true.into()),
+            (true, false) => config.shift_remove("pause"),
+            (true, true) | (false, false) => None,
+        };
     };
-    if pause {
-        std::sync::Arc::make_mut(&mut config.value).insert("pause".to_owned(), true.into())
-    } else {
-        std::sync::Arc::make_mut(&mut config.value).shift_remove("pause")
-    };
-    let expect = Expect::Version(config.version);
-    cluster.dcs.write_config(&config.value, expect, cluster.deadline()).await?;
-    Ok(())
+    cluster.change_config(change).await
 }
 
 /// Waits as long as it takes, because a person is at work, and tells each change.
@@ -310,7 +306,85 @@ fn instructions(section: &DcsSection, cluster: &str) -> String {
 
 #[cfg(test)]
 mod tests {
+    use crate::connection::Cluster;
     use crate::model::cluster_health::tests::cluster;
+    use futures::stream::BoxStream;
+    use hathi_dcs::{
+        Change, ClusterView, Dcs, DcsError, Deadline, Expect, Freshness, Record, Status, Timing,
+        Version,
+    };
+    use serde_json::{Value, json};
+    use std::sync::{Arc, Mutex};
+    use std::time::Duration;
+
+    /// A store in which a member's write comes before the first write of the command. It keeps each attempt.
+    #[derive(Default)]
+    struct ContestedStore(Mutex<Vec<Value>>);
+
+    #[async_trait::async_trait]
+    impl Dcs for ContestedStore {
+        async fn load(&self, _: Freshness, _: Deadline) -> Result<ClusterView, DcsError> {
+            let ttl = 30 + self.0.lock().unwrap().len();
+            Ok(cluster(&[("config", Some(json!({"ttl": ttl})))]))
+        }
+        async fn write(
+            &self,
+            record: Record<'_>,
+            _: Expect,
+            _: Deadline,
+        ) -> Result<Version, DcsError> {
+            let Record::Config(config) = record else { unreachable!() };
+            let mut attempts = self.0.lock().unwrap();
+            attempts.push(json!(config));
+            if attempts.len() == 1 {
+                Err(DcsError::Conflict { key: "config".into() })
+            } else {
+                Ok(Version(3))
+            }
+        }
+        fn kind(&self) -> &'static str {
+            "test"
+        }
+        fn set_timing(&self, _: Timing) {}
+        fn watch(&self) -> BoxStream<'static, Change> {
+            unreachable!()
+        }
+        async fn acquire_leader(&self, _: Deadline) -> Result<(), DcsError> {
+            unreachable!()
+        }
+        async fn take_leader(&self, _: Deadline) -> Result<(), DcsError> {
+            unreachable!()
+        }
+        async fn renew_leader(&self, _: Deadline) -> Result<(), DcsError> {
+            unreachable!()
+        }
+        async fn rewrite_leader(&self, _: Deadline) -> Result<(), DcsError> {
+            unreachable!()
+        }
+        async fn revoke_leader(&self, _: Version, _: Deadline) -> Result<(), DcsError> {
+            unreachable!()
+        }
+        async fn release_leader(&self, _: Option<&Status>, _: Deadline) -> Result<(), DcsError> {
+            unreachable!()
+        }
+        async fn delete_initialize(&self, _: Deadline) -> Result<(), DcsError> {
+            unreachable!()
+        }
+        async fn delete_sync(&self, _: Expect, _: Deadline) -> Result<(), DcsError> {
+            unreachable!()
+        }
+        async fn delete_cluster(&self, _: Deadline) -> Result<(), DcsError> {
+            unreachable!()
+        }
+    }
+
+    #[tokio::test]
+    async fn the_pause_is_written_again_after_a_conflict() {
+        let store = Arc::new(ContestedStore::default());
+        let cluster = Cluster::new("main".into(), store.clone(), Duration::from_secs(10));
+        assert_eq!(super::set_pause(&cluster, true).await, Ok(()));
+        assert_eq!(store.0.lock().unwrap()[1], json!({"ttl": 31, "pause": true}));
+    }
 
     #[test]
     fn a_namespace_that_is_named_counts_even_if_it_is_the_default() {
