@@ -74,6 +74,45 @@ document! {
         problems?: Vec<ProblemDocument>,
         /// What a rewind or a new copy has kept.
         kept_data?: Vec<String>,
+        /// Only with `diagnostics=true`.
+        diagnostics?: Option<DiagnosticsDocument>,
+    }
+}
+
+document! {
+    /// What `hathi ctl` needs to know of the agent's own work.
+    pub struct DiagnosticsDocument {
+        /// The hash of the dynamic configuration that this member has applied; 0 before the first.
+        config_hash: u32,
+        /// The time for which this member may still lead.
+        lease_left_ms: u64,
+        /// The mean duration of the requests to the store since the agent started.
+        mean_store_request_micros?: Option<u64>,
+        /// This member takes backups, and the cluster has a good one.
+        has_good_backup?: bool,
+        /// Only on a primary that archives.
+        archive?: Option<ArchiveLag>,
+        /// The checks that apply to this member, by name.
+        checks: BTreeMap<String, CheckAge>,
+    }
+}
+
+document! {
+    /// How far the archive is behind the primary.
+    pub struct ArchiveLag {
+        /// The age of the oldest commit that is not archived; 0 if all are.
+        unarchived_age_seconds: u64,
+        archive_timeout_seconds: u64,
+    }
+}
+
+document! {
+    /// When a check of the agent had its last result.
+    pub struct CheckAge {
+        /// Absent before the first result.
+        age_seconds?: Option<u64>,
+        /// The time for which the check has run or failed without a result.
+        pending_seconds: u64,
     }
 }
 

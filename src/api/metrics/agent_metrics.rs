@@ -1,11 +1,12 @@
 //! Metrics of the agent's own work: cycles, DCS requests, and tasks.
-//! The agent records them, and only `/metrics` reads them.
+//! The agent records them, and `/metrics` and the diagnostics of `/patroni` show them.
 
 use crate::metrics::http_metrics::seconds;
 use crate::metrics::page::MetricsPage;
 use hathi_dcs::{Millis, boottime};
 use hathi_model::handover::{HandoverStep, HandoverTimes};
 use hathi_model::heartbeat::HeartbeatEvent;
+use hathi_rest::status::CheckAge;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -73,19 +74,37 @@ impl AgentMetrics {
         self.checks.lock().remove(name);
     }
 
+    /// Returns the ages of the checks at `now`, by name.
+    pub(crate) fn check_ages(&self, now: Millis) -> BTreeMap<String, CheckAge> {
+        let seconds = |at: Option<Millis>| at.map(|at| now.since(at) / 1000);
+        let age = |times: &CheckTimes| CheckAge {
+            age_seconds: seconds(times.result_at),
+            pending_seconds: seconds(times.pending_since).unwrap_or(0),
+        };
+        self.checks.lock().iter().map(|(name, times)| ((*name).to_owned(), age(times))).collect()
+    }
+
+    /// Returns the mean duration of all requests to the DCS; `None` before the first.
+    pub(crate) fn mean_dcs_request_micros(&self) -> Option<u64> {
+        let store = self.store.lock();
+        let total = store.values().fold(0, |sum: u64, times| sum.saturating_add(times.micros));
+        total.checked_div(store.values().map(|times| times.count).sum())
+    }
+
     fn render_checks(&self, page: &mut MetricsPage) {
-        let mut render = |name, help, time: fn(&CheckTimes) -> Option<Millis>| {
+        let checks = self.check_ages(boottime());
+        let mut render = |name, help, seconds: fn(&CheckAge) -> Option<u64>| {
             page.header("gauge", name, help);
-            for (check, times) in self.checks.lock().iter() {
-                if let Some(at) = time(times) {
-                    page.series(name, &format!(",check=\"{check}\""), boottime().since(at) / 1000);
+            for (check, age) in &checks {
+                if let Some(seconds) = seconds(age) {
+                    page.series(name, &format!(",check=\"{check}\""), seconds);
                 }
             }
         };
         let help = "Time since the last result of this check.";
-        render("hathi_check_age_seconds", help, |it| it.result_at);
+        render("hathi_check_age_seconds", help, |it| it.age_seconds);
         let help = "Time for which this check has run or failed without a result.";
-        render("hathi_check_pending_seconds", help, |it| it.pending_since.or(Some(boottime())));
+        render("hathi_check_pending_seconds", help, |it| Some(it.pending_seconds));
     }
 
     /// Records one cycle of the HA loop.

@@ -5,7 +5,8 @@ use hathi_dcs::{Lsn, Millis, Role, State, Timeline, Unfit, timestamp};
 use hathi_model::observation::{Observation, ServerStatus, StandbyStatus};
 use hathi_model::settings::{EMULATED_VERSION, SynchronousMode};
 use hathi_rest::status::{
-    AgentIdentity, ProblemDocument, StatusDocument, WalEnd, WalPositions, pending_restart_reason,
+    AgentIdentity, ArchiveLag, DiagnosticsDocument, ProblemDocument, StatusDocument, WalEnd,
+    WalPositions, pending_restart_reason,
 };
 use serde_json::Value;
 
@@ -215,6 +216,22 @@ pub fn render(snapshot: &Snapshot, pg_status: &PostgresStatus, now: Millis) -> S
         copy_failure: observation.copy_failure.clone(),
         problems: problems.collect(),
         kept_data: snapshot.kept_data.clone(),
+        diagnostics: None,
+    }
+}
+
+/// Returns what `diagnostics=true` adds to the document. It changes with time alone, so it is never cached.
+pub fn diagnostics(snapshot: &Snapshot, now: Millis) -> DiagnosticsDocument {
+    DiagnosticsDocument {
+        config_hash: snapshot.config_hash,
+        lease_left_ms: snapshot.leader_until.map_or(0, |until| until.since(now)),
+        mean_store_request_micros: snapshot.agent_metrics.mean_dcs_request_micros(),
+        has_good_backup: snapshot.backup.last_good.is_some(),
+        archive: snapshot.archive.unarchived.map(|(age, timeout)| ArchiveLag {
+            unarchived_age_seconds: age,
+            archive_timeout_seconds: timeout,
+        }),
+        checks: snapshot.agent_metrics.check_ages(now),
     }
 }
 

@@ -5,10 +5,13 @@
 //! an old password, but it cannot keep PostgreSQL busy.
 
 use crate::context::ApiContext;
-use crate::render::response;
+use crate::render::{response, status_document};
 use crate::routes::caller::{Caller, caller};
 use crate::routes::read_request::{ReadRequest, read_requests_under};
+use hathi_dcs::{boottime, is_on};
+use hathi_rest::python_json;
 use http::{HeaderValue, StatusCode};
+use serde_json::Value;
 use warp::Filter;
 use warp::filters::BoxedFilter;
 use warp::reply::Response;
@@ -30,7 +33,15 @@ pub fn routes(context: &ApiContext) -> BoxedFilter<(Response,)> {
                     }
                     None => context.responses.after_recent_observation().await,
                 };
-                let response = response::json_bytes(StatusCode::OK, rendered.document.clone());
+                let body = if is_on(request.query.get("diagnostics").map(Value::from).as_ref()) {
+                    let (snapshot, now) = (&rendered.snapshot, boottime());
+                    let mut document = status_document::render(snapshot, &rendered.pg_status, now);
+                    document.diagnostics = Some(status_document::diagnostics(snapshot, now));
+                    python_json::text(&document).into()
+                } else {
+                    rendered.document.clone()
+                };
+                let response = response::json_bytes(StatusCode::OK, body);
                 response::for_method(&request.method, response)
             }
         })

@@ -180,6 +180,31 @@ async fn a_page_of_metrics_is_current() {
     assert!(page().await.contains("endpoint=\"metrics\",code=\"200\"} 2\n"));
 }
 
+#[tokio::test]
+async fn diagnostics_are_sent_only_on_request() {
+    let mut snapshot = primary();
+    (snapshot.config_hash, snapshot.archive.unarchived) = (7, Some((5, 60)));
+    snapshot.agent_metrics.record_check("disk", false);
+    for (operation, ms) in [("load", 1), ("load", 2), ("write", 6)] {
+        snapshot.agent_metrics.record_dcs_request(
+            operation,
+            None,
+            std::time::Duration::from_millis(ms),
+        );
+    }
+    let served = Served::new(snapshot).await;
+    assert!(served.get("/patroni").await.json().get("diagnostics").is_none());
+    let document = served.get("/patroni?diagnostics=true").await.json();
+    let status: hathi_rest::status::StatusDocument = serde_json::from_value(document).unwrap();
+    let found = status.diagnostics.unwrap();
+    assert_eq!((status.role.as_str(), found.config_hash), ("primary", 7));
+    assert!(found.lease_left_ms > 0 && !found.has_good_backup, "{found:?}");
+    assert_eq!(found.mean_store_request_micros, Some(3_000));
+    assert_eq!(found.checks["disk"].age_seconds, None);
+    let archive = found.archive.unwrap();
+    assert_eq!((archive.unarchived_age_seconds, archive.archive_timeout_seconds), (5, 60));
+}
+
 /// A position on a timeline that the cluster left does not count in an election.
 #[tokio::test]
 async fn an_abandoned_timeline_is_not_shown() {
