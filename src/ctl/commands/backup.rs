@@ -5,12 +5,13 @@ mod turn_on;
 use super::restart::{self, RestartArguments};
 use crate::connection::{Cluster, ClusterChanges, Context};
 use crate::console::Console;
+use crate::doctor::describe_archive_lag;
 use crate::model::copy_progress::format_duration;
 use crate::model::groups::Groups;
 use crate::model::{dynamic_settings, schedule};
 use crate::outcome::{CtlError, Outcome};
 use crate::output::{Column, Format, Table};
-use crate::reports::member_metrics::Metrics;
+use crate::reports::member_status::fetch_diagnostics;
 use chrono::{DateTime, Utc};
 use futures::future::try_join_all;
 use hathi_dcs::{ClusterView, Deadline};
@@ -199,11 +200,14 @@ async fn list(
         .filter_map(describe_verification)
         .for_each(|it| console.print_line(it));
     if let Some(leader) = view.leader_member()
-        && let Ok(metrics) = Metrics::read(context, leader).await
-        && let Some((seconds, line)) = metrics.unarchived_age()
+        && let Ok(status) = fetch_diagnostics(context, leader).await
+        && let Some(lag) = status.diagnostics.and_then(|it| it.archive)
     {
-        console.print_line(line);
-        console.set_json_field(&cluster.json_field("unarchived_age_seconds"), seconds);
+        console.print_line(describe_archive_lag(&lag));
+        console.set_json_field(
+            &cluster.json_field("unarchived_age_seconds"),
+            lag.unarchived_age_seconds,
+        );
     }
     let refusal = |why: BackupError| CtlError::refused(why.into_line());
     let Some((repository, major, _)) = context.load_repository(cluster).await.map_err(refusal)?

@@ -122,8 +122,8 @@ async fn examine(context: &Context<'_>, name: &str) -> Vec<Row> {
         if is_witness {
             return vec![Row::of_records(name, group, &view)];
         }
-        let (health, findings, ..) = health::examine(context, &view).await;
-        vec![Row::new(name, group, &view, health, findings)]
+        let verdict = health::examine(context, &view).await;
+        vec![Row::new(name, group, &view, verdict.health, verdict.findings)]
     })
     .await
 }

@@ -14,14 +14,12 @@ use crate::connection::{Cluster, Context};
 use crate::model::{dynamic_settings, schedule};
 use crate::operations::selection;
 use crate::outcome::{CtlError, Outcome};
-use crate::reports::member_status::fetch_status;
+use crate::reports::cluster_report::{ClusterReport, Questions};
 use crate::reports::reported_problem;
 use chrono::{DateTime, Local, Utc};
-use futures::future::{join, join_all};
 use hathi_dcs::{ClusterView, Member, MemberName};
-use hathi_rest::decision::{ALL_DECISIONS_PATH, DecisionDocument, DecisionReason, parse_log};
+use hathi_rest::decision::{DecisionDocument, DecisionReason};
 use hathi_rest::survival::SurvivalDocument;
-use http::Method;
 use serde::{Serialize, Serializer};
 use std::time::{Duration, Instant};
 
@@ -66,8 +64,10 @@ pub async fn run(context: &Context<'_>, arguments: &ExplainArguments) -> Result<
         let view = cluster.load_view().await?;
         let loss = loss::Loss::of(&view, &arguments.if_lost)
             .map_err(|why| CtlError::refused(format!("--if-lost: {why}")))?;
-        let reported =
-            reported_problem::of_cluster(context, &view, reported_problem::SHORT_TIMEOUT).await;
+        let questions = Questions::Problems(reported_problem::SHORT_TIMEOUT);
+        let report =
+            ClusterReport::collect(&context.members, &view, &view.members, questions).await;
+        let reported = reported_problem::describe(&report);
         for line in loss.lines().into_iter().chain(loss.doubt(&reported.silent)) {
             console.print_line(line);
         }
@@ -78,21 +78,15 @@ pub async fn run(context: &Context<'_>, arguments: &ExplainArguments) -> Result<
     let (explanations, survival) = loop {
         let view = cluster.load_view().await?;
         let members = named_members(&cluster, &view, arguments.member.as_deref())?;
-        let logs = join_all(members.iter().map(|member| fetch_decisions(context, member)));
-        // Members keep no problems of the past.
-        let queried = members.iter().filter(|_| at.is_none());
-        let (logs, problems) =
-            join(logs, join_all(queried.map(|member| fetch_problems(context, member)))).await;
-        let named_logs = || members.iter().map(|member| &member.name).zip(&logs);
-        let is_late = named_logs()
-            .any(|(name, log)| log.as_ref().is_ok_and(|log| is_outdated(&view, name, log)));
+        let questions = Questions::Decisions(None);
+        let report = ClusterReport::collect(&context.members, &view, members, questions).await;
+        let is_late = report.members.iter().any(|member| {
+            member.decisions.as_ref().is_ok_and(|log| is_outdated(&view, &member.name, log))
+        });
         if at.is_some() || !is_late || began.elapsed() >= CATCH_UP_TIMEOUT {
-            let explanations = named_logs().map(|(name, log)| explain(&view, name, log, at));
-            let mut explanations: Vec<Explanation> = explanations.collect();
-            for (explanation, problems) in explanations.iter_mut().zip(problems) {
-                explanation.notes.extend(problems);
-            }
-            let is_of_cluster = at.is_none() && arguments.member.is_none() && !members.is_empty();
+            let explanations = explain_members(&report, at);
+            let is_of_cluster =
+                at.is_none() && arguments.member.is_none() && !explanations.is_empty();
             break (explanations, is_of_cluster.then(|| SurvivalDocument::of(&view)));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -155,24 +149,16 @@ fn is_expired(view: &ClusterView, last: &DecisionDocument, at: DateTime<Utc>) ->
     (at - last.at).to_std().is_ok_and(|silence| silence > limit)
 }
 
-/// Reads the decisions of a member.
-///
-/// # Errors
-/// Why there are none: the member does not answer, or keeps none, as Patroni's members.
-async fn fetch_decisions(
-    context: &Context<'_>,
-    member: &Member,
-) -> Result<Vec<DecisionDocument>, String> {
-    let answer = context.members.send(member, Method::GET, ALL_DECISIONS_PATH, None).await;
-    let answer = answer.map_err(|error| format!("it does not answer: {}", error.why))?;
-    let log = answer.status.is_success().then(|| parse_log(&answer.body));
-    log.flatten().ok_or_else(|| "it keeps no decisions, as members that run Patroni".to_owned())
-}
-
-/// Returns one line for each problem that a member reports now.
-async fn fetch_problems(context: &Context<'_>, member: &Member) -> Vec<String> {
-    let problems = fetch_status(context, member).await.unwrap_or_default().problems.into_iter();
-    problems.map(|problem| format!("problem: {}; {}", problem.what, problem.advice)).collect()
+/// Explains each member of the report, with a note for each problem that it has.
+fn explain_members(report: &ClusterReport<'_>, at: Option<DateTime<Utc>>) -> Vec<Explanation> {
+    let explanations = report.members.iter().map(|member| {
+        let mut explanation = explain(report.view, &member.name, &member.decisions, at);
+        // Members keep no problems of the past.
+        let problems = member.status.iter().filter(|_| at.is_none()).flat_map(|it| &it.problems);
+        explanation.notes.extend(problems.map(|it| format!("problem: {}; {}", it.what, it.advice)));
+        explanation
+    });
+    explanations.collect()
 }
 
 /// Where an explanation comes from.

@@ -8,6 +8,7 @@ use crate::model::cluster_health::{
 use crate::model::dynamic_settings::is_paused;
 use crate::model::groups::{Groups, label, line_about};
 use crate::outcome::{CtlError, Outcome};
+use crate::reports::cluster_report::{ClusterReport, Questions};
 use crate::reports::reported_problem;
 use hathi_dcs::ClusterView;
 use hathi_ha::find_unmanaged_primary;
@@ -78,8 +79,8 @@ async fn report(context: &Context<'_>, groups: &Groups) -> (Health, Vec<String>)
     let results = join_all(groups.views.iter().map(|(_, view)| examine(context, view))).await;
     let (mut worst, mut all_findings, mut documents) = (Health::Healthy, Vec::new(), Vec::new());
     let mut all_kept_data = Vec::new();
-    for ((group, view), (health, findings, survival, kept_data)) in groups.views.iter().zip(results)
-    {
+    for ((group, view), verdict) in groups.views.iter().zip(results) {
+        let Verdict { health, findings, survival, kept_data } = verdict;
         let mut note = survival.as_ref().and_then(|survival| survival_note(health, survival));
         if health == Health::Healthy {
             console.print_line(healthy_line(
@@ -131,16 +132,27 @@ fn healthy_line(name: &str, survival: Option<&str>, view: &ClusterView) -> Strin
         .unwrap_or(short)
 }
 
-/// Judges one group by its records and by the answers of its members. The failures that it survives may be unknown. The last
-/// lines tell what the members have kept, which does not affect their health.
-pub(super) async fn examine(
-    context: &Context<'_>,
-    view: &ClusterView,
-) -> (Health, Vec<String>, Option<SurvivalDocument>, Vec<String>) {
+/// How one group is.
+pub(super) struct Verdict {
+    pub health: Health,
+    pub findings: Vec<String>,
+    /// `None`: the failures that it survives are unknown.
+    survival: Option<SurvivalDocument>,
+    /// What the members have kept, which does not affect their health.
+    kept_data: Vec<String>,
+}
+
+/// Asks the members of one group, and judges it.
+pub(super) async fn examine(context: &Context<'_>, view: &ClusterView) -> Verdict {
+    let questions = Questions::Problems(reported_problem::LONG_TIMEOUT);
+    judge(&ClusterReport::collect(&context.members, view, &view.members, questions).await)
+}
+
+fn judge(report: &ClusterReport<'_>) -> Verdict {
+    let view = report.view;
     let survival = SurvivalDocument::of(view);
     let (mut health, mut findings) = assess_health(view, &survival);
-    let reported =
-        reported_problem::of_cluster(context, view, reported_problem::LONG_TIMEOUT).await;
+    let reported = reported_problem::describe(report);
     if reported.stops_writes {
         health = Health::NoWrites;
     }
@@ -155,12 +167,8 @@ pub(super) async fn examine(
     if health == Health::Healthy && !findings.is_empty() {
         health = Health::Degraded;
     }
-    (
-        health,
-        findings,
-        (survival.is_at_risk || !is_in_doubt).then_some(survival),
-        reported.kept_data,
-    )
+    let survival = (survival.is_at_risk || !is_in_doubt).then_some(survival);
+    Verdict { health, findings, survival, kept_data: reported.kept_data }
 }
 
 /// Returns how the cluster is, and a sentence for everything that is wrong.

@@ -7,6 +7,7 @@ use crate::outcome::{CtlError, Outcome};
 use crate::output::Format;
 use crate::output::cluster_document::group_documents;
 use crate::output::cluster_table::{self, Layout};
+use crate::reports::cluster_report::{ClusterReport, Questions};
 use crate::reports::reported_problem;
 use chrono::Local;
 use futures::future::{join_all, try_join_all};
@@ -165,10 +166,13 @@ pub async fn print_clusters(
 
 /// Asks the members of all groups at the same time, and prints what they report.
 async fn print_problems(context: &Context<'_>, groups: &Groups) {
-    let limit = reported_problem::SHORT_TIMEOUT;
-    let requests =
-        groups.views.iter().map(|(_, view)| reported_problem::of_cluster(context, view, limit));
-    for ((group, view), reported) in groups.views.iter().zip(join_all(requests).await) {
+    let questions = Questions::Problems(reported_problem::SHORT_TIMEOUT);
+    let requests = groups
+        .views
+        .iter()
+        .map(|(_, view)| ClusterReport::collect(&context.members, view, &view.members, questions));
+    for ((group, view), report) in groups.views.iter().zip(join_all(requests).await) {
+        let reported = reported_problem::describe(&report);
         for line in doubt_line(view, &reported.silent).iter().chain(&reported.known) {
             context.console.print_line(format!(" {}", line_about(*group, line)));
         }

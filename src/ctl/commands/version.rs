@@ -1,13 +1,13 @@
 //! Prints the version of this program and of members.
 
-use crate::connection::{Context, MemberClient};
+use crate::connection::Context;
 use crate::doctor::format_version;
 use crate::outcome::{CtlError, Outcome};
+use crate::reports::member_status::fetch_status;
 use hathi_dcs::Member;
 use hathi_model::settings::EMULATED_VERSION;
 use hathi_rest::status::StatusDocument;
 use hathi_tasks::join_all;
-use http::Method;
 use serde_json::{Map, json};
 
 /// `version`
@@ -37,9 +37,9 @@ pub async fn run(context: &Context<'_>, arguments: &VersionArguments) -> Result<
     let members = groups.views.iter().flat_map(|(group, view)| {
         view.members.iter().filter(is_wanted).map(move |member| (*group, member))
     });
-    let client = &context.members;
+
     let answers = members.map(|(group, member)| async move {
-        let answer = fetch_versions(client, member).await;
+        let answer = fetch_versions(context, member).await;
         (group, member, answer)
     });
     let mut outcome = Outcome::Done;
@@ -83,12 +83,9 @@ impl MemberVersions {
     }
 }
 
-async fn fetch_versions(client: &MemberClient, member: &Member) -> Result<MemberVersions, String> {
-    let answer = client.send(member, Method::GET, "patroni", None).await;
-    let answer = answer.map_err(|error| error.why)?;
-    let status = serde_json::from_slice(&answer.body).ok();
-    let versions = status.and_then(MemberVersions::of);
-    versions.ok_or_else(|| format!("{}: the answer names no version", answer.status))
+async fn fetch_versions(context: &Context<'_>, member: &Member) -> Result<MemberVersions, String> {
+    let status = fetch_status(context, member).await.map_err(|error| error.why)?;
+    MemberVersions::of(status).ok_or_else(|| "the answer names no version".to_owned())
 }
 
 #[cfg(test)]

@@ -1,60 +1,16 @@
 //! What a load balancer sees: the health checks of all members, asked at the same time.
 
 use super::finding::{Check, Finding};
-use crate::connection::Context;
-use crate::model::dynamic_settings;
-use futures::future::{join, join_all};
-use hathi_dcs::{ClusterView, Member, MemberName};
-use http::{Method, StatusCode};
+use crate::reports::cluster_report::{MemberReport, primary_path};
+use hathi_dcs::{ClusterView, Member};
 
-/// How often the members are asked. In a switchover the first answers may come from before and after it.
-const ATTEMPTS: usize = 2;
-
-/// The health checks of one member. No answer is a refusal, as for a balancer.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct HealthChecks {
-    name: MemberName,
-    /// It would get the clients that write; in a standby cluster, the connections to its leader.
-    is_primary: bool,
-    /// It would get the clients that only read.
-    is_replica: bool,
-}
-
-/// Returns the path that exactly one member answers with 200.
-fn primary_path(view: &ClusterView) -> &'static str {
-    if dynamic_settings::is_standby_cluster(view) { "standby-leader" } else { "primary" }
-}
-
-/// Asks all members, and once more if there is not exactly one primary.
-pub async fn probe_members(context: &Context<'_>, view: &ClusterView) -> Vec<HealthChecks> {
-    let mut results = Vec::new();
-    for _ in 0..ATTEMPTS {
-        let probes =
-            view.members.iter().map(|member| probe_member(context, member, primary_path(view)));
-        results = join_all(probes).await;
-        if results.iter().filter(|checks| checks.is_primary).count() == 1 {
-            break;
-        }
-    }
-    results
-}
-
-async fn probe_member(context: &Context<'_>, member: &Member, primary_path: &str) -> HealthChecks {
-    let is_ok = async |path: &str| {
-        let answer = context.members.send(member, Method::GET, path, None).await;
-        answer.is_ok_and(|answer| answer.status == StatusCode::OK)
-    };
-    let (is_primary, is_replica) = join(is_ok(primary_path), is_ok("replica")).await;
-    HealthChecks { name: member.name.clone(), is_primary, is_replica }
-}
-
-/// Judges the answers.
-pub fn check_routing(view: &ClusterView, results: &[HealthChecks]) -> Vec<Finding> {
+/// Judges the answers. No answer is a refusal, as for a balancer.
+pub fn check_routing(view: &ClusterView, results: &[MemberReport]) -> Vec<Finding> {
     if results.is_empty() {
         return Vec::new();
     }
     let path = primary_path(view);
-    let names = |is: fn(&HealthChecks) -> bool| {
+    let names = |is: fn(&MemberReport) -> bool| {
         let matching =
             results.iter().filter(|checks| is(checks)).map(|checks| checks.name.as_str());
         matching.collect::<Vec<_>>()
@@ -115,10 +71,10 @@ mod tests {
             ("PPr", vec![(Severity::Error, "p1, p2 all answer")]),
             ("", vec![]),
         ] {
-            let checks = |(at, kind): (usize, char)| HealthChecks {
-                name: MemberName::new(format!("p{}", at + 1)),
+            let checks = |(at, kind): (usize, char)| MemberReport {
                 is_primary: kind == 'P',
                 is_replica: kind == 'r',
+                ..MemberReport::silent(hathi_dcs::MemberName::new(format!("p{}", at + 1)), "")
             };
             let results: Vec<_> = answers.chars().enumerate().map(checks).collect();
             assert_findings(&check_routing(&cluster(&[]), &results), &expected);

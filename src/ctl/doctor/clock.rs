@@ -3,45 +3,13 @@
 //! Leases do not depend on the time of day, but schedules, certificates and the order of events in logs do.
 
 use super::finding::{Check, Finding};
-use super::member::MemberFacts;
-use chrono::{DateTime, TimeDelta, Utc};
-use http::header::{DATE, HeaderMap};
+use crate::reports::cluster_report::MemberReport;
 
 /// Seconds by which a clock may differ. A time service keeps clocks much closer.
 const MAX_SKEW_SECONDS: i64 = 2;
 
-/// The time of a member, and when it was asked for by the clock of this machine.
-#[derive(Clone, Copy, Debug)]
-pub struct ClockReading {
-    sent: DateTime<Utc>,
-    received: DateTime<Utc>,
-    /// The member's time, without its fraction of a second.
-    pub member: DateTime<Utc>,
-}
-
-impl ClockReading {
-    /// Reads the date of an answer. `None`: it has none.
-    pub fn of(headers: &HeaderMap, sent: DateTime<Utc>, received: DateTime<Utc>) -> Option<Self> {
-        let date = DateTime::parse_from_rfc2822(headers.get(DATE)?.to_str().ok()?).ok()?;
-        Some(Self { sent, received, member: date.to_utc() })
-    }
-
-    /// Returns the seconds by which the member's clock is certainly ahead; negative: behind.
-    fn ahead(&self) -> i64 {
-        let early = self.member - self.received;
-        let late = self.member + TimeDelta::seconds(1) - self.sent;
-        if early > TimeDelta::zero() { early.num_seconds() } else { late.num_seconds().min(0) }
-    }
-
-    #[cfg(test)]
-    pub fn ahead_by(seconds: i64) -> Self {
-        let now = DateTime::UNIX_EPOCH + TimeDelta::days(20_000);
-        Self { sent: now, received: now, member: now + TimeDelta::seconds(seconds) }
-    }
-}
-
 /// Judges all clocks. If all members differ in the same way, the clock of this machine is wrong.
-pub fn check_clocks(members: &[MemberFacts]) -> Vec<Finding> {
+pub fn check_clocks(members: &[MemberReport]) -> Vec<Finding> {
     let read = members.iter().filter_map(|member| Some((&member.name, member.clock?.ahead())));
     let clocks: Vec<_> = read.collect();
     let advice = "start a time service (chrony, systemd-timesyncd) there";
@@ -76,9 +44,11 @@ pub fn check_clocks(members: &[MemberFacts]) -> Vec<Finding> {
 mod tests {
     use super::super::finding::Severity;
     use super::super::finding::tests::assert_findings;
-    use super::super::member::tests::answered;
     use super::*;
-    use http::HeaderValue;
+    use crate::reports::clock_reading::ClockReading;
+    use crate::reports::cluster_report::tests::answered;
+    use chrono::{DateTime, Utc};
+    use http::header::{DATE, HeaderMap, HeaderValue};
     use serde_json::json;
 
     #[test]

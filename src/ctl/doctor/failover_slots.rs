@@ -4,21 +4,20 @@
 //! ready, the slot's consumer has lost its place.
 
 use super::finding::{Check, Finding};
-use super::member::MemberFacts;
+use crate::reports::cluster_report::MemberReport;
 use hathi_dcs::{ClusterView, Member, State};
 
 /// Compares the slots of the leader with those of each member that may take over, as their records tell.
-pub fn check_slots(view: &ClusterView, members: &[MemberFacts]) -> Vec<Finding> {
+pub fn check_slots(view: &ClusterView, members: &[MemberReport]) -> Vec<Finding> {
     let Some(leader) = view.leader_member() else { return Vec::new() };
     let slots = leader.data.failover_slots.as_slice();
     let may_lead =
         |member: &&Member| Some(&member.name) != view.leader_name() && !member.data.nofailover();
     let runs_hathi = |member: &Member| {
-        let facts = members.iter().find(|facts| facts.name == member.name);
-        // A silent member is judged by its record. Only members of ours have this metric.
-        let answered = facts.filter(|facts| facts.status.is_ok());
-        let metrics = answered.and_then(|facts| facts.metrics.as_ref().ok());
-        metrics.is_none_or(|metrics| metrics.sum("hathi_lease_seconds_left").is_some())
+        // A silent member is judged by its record.
+        let mut answered = members.iter().filter(|it| it.status.is_ok());
+        let report = answered.find(|it| it.name == member.name);
+        report.is_none_or(|it| it.runs_hathi || it.diagnostics().is_some())
     };
     // The record of any other leader does not tell its slots.
     let is_known = runs_hathi(leader) && leader.data.state == Some(State::Running);
@@ -70,10 +69,9 @@ fn check_member(candidate: &Member, slots: &[String], runs_hathi: bool) -> Findi
 mod tests {
     use super::super::finding::Severity;
     use super::super::finding::tests::assert_findings;
-    use super::super::member::Metrics;
-    use super::super::member::tests::answered;
     use super::*;
     use crate::model::cluster_health::tests::cluster;
+    use crate::reports::cluster_report::tests::answered;
     use serde_json::{Value, json};
 
     fn record(slots: Value, tags: Value) -> Option<Value> {
@@ -88,7 +86,7 @@ mod tests {
 
     #[test]
     fn each_candidate_is_compared_with_the_leader() {
-        let messages = |slots: Value, tags: Value, members: &[MemberFacts]| {
+        let messages = |slots: Value, tags: Value, members: &[MemberReport]| {
             let view = cluster(&[
                 ("members/p1", record(json!(["audit", "cdc"]), json!({}))),
                 ("members/p2", record(slots, tags)),
@@ -96,10 +94,9 @@ mod tests {
             ]);
             check_slots(&view, members)
         };
-        let metrics = Metrics("hathi_lease_seconds_left{name=\"p2\"} 0.000".to_owned());
         let patroni = answered("p2", json!({"state": "running"}));
-        let ours = [MemberFacts { metrics: Ok(metrics), ..patroni.clone() }];
-        let silent = [MemberFacts { status: Err("refused".into()), ..patroni.clone() }];
+        let ours = [MemberReport { runs_hathi: true, ..patroni.clone() }];
+        let silent = [MemberReport { status: Err("refused".into()), ..patroni.clone() }];
         let (none, all) = (json!([]), json!(["cdc", "audit"]));
         for (slots, members, expected) in [
             (&all, &ours, (Severity::Good, "p2: failover slots that are ready: audit, cdc")),

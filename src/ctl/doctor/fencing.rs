@@ -4,17 +4,17 @@
 //! switched on is in their own files.
 
 use super::finding::{Check, Finding};
-use super::member::MemberFacts;
 use crate::model::dynamic_settings;
+use crate::reports::cluster_report::MemberReport;
 use hathi_config::{GuardMode, Local, WatchdogDriver, WatchdogMode};
 use hathi_dcs::ClusterView;
 
 /// Judges the members.
-pub fn check_members(view: &ClusterView, members: &[MemberFacts]) -> Vec<Finding> {
+pub fn check_members(view: &ClusterView, members: &[MemberReport]) -> Vec<Finding> {
     members.iter().filter_map(|member| check_member(view, member)).collect()
 }
 
-fn check_member(view: &ClusterView, member: &MemberFacts) -> Option<Finding> {
+fn check_member(view: &ClusterView, member: &MemberReport) -> Option<Finding> {
     let status = member.status.as_ref().ok()?;
     if status.watchdog_failed {
         let what = "its watchdog is required and does not work, so it cannot lead";
@@ -22,11 +22,11 @@ fn check_member(view: &ClusterView, member: &MemberFacts) -> Option<Finding> {
             "load the driver (modprobe softdog) and let PostgreSQL's user write to the device";
         return Some(Finding::error(Check::Fencing, &member.name, what, advice));
     }
-    // `member` reports a page that is missing. A member of Patroni has no lease.
-    let lease = member.metrics.as_ref().ok()?.sum("hathi_lease_seconds_left")?;
+    // `member` reports diagnostics that are missing. A member of Patroni has no lease.
+    let has_lease = member.diagnostics()?.lease_left_ms > 0;
     let is_primary = status.role == "primary";
     let may_go_on = status.failsafe_mode_is_active || dynamic_settings::is_paused(view);
-    (is_primary && lease <= 0.0 && !may_go_on).then(|| {
+    (is_primary && !has_lease && !may_go_on).then(|| {
         let what = "it runs as a primary without a lease";
         let advice =
             "it stops within seconds; if this stays, stop its PostgreSQL and read its agent's log";
@@ -76,31 +76,29 @@ fn check_fencing_modes(
 mod tests {
     use super::super::finding::Severity;
     use super::super::finding::tests::assert_findings;
-    use super::super::member::Metrics;
-    use super::super::member::tests::answered;
     use super::*;
     use crate::model::cluster_health::tests::cluster;
+    use crate::reports::cluster_report::tests::answered;
     use serde_json::json;
 
     #[test]
     fn a_primary_without_lease_or_watchdog_is_told() {
         let paused = cluster(&[("config", Some(json!({"pause": true})))]);
         let primary = json!({"role": "primary"});
-        for (view, status, lease, expected) in [
-            (cluster(&[]), primary.clone(), "28.100", vec![]),
-            (cluster(&[]), primary.clone(), "0.000", vec![(Severity::Error, "without a lease")]),
-            (paused, primary, "0.000", vec![]),
-            (cluster(&[]), json!({"role": "replica"}), "0.000", vec![]),
+        for (view, mut status, lease, expected) in [
+            (cluster(&[]), primary.clone(), 28_100, vec![]),
+            (cluster(&[]), primary.clone(), 0, vec![(Severity::Error, "without a lease")]),
+            (paused, primary, 0, vec![]),
+            (cluster(&[]), json!({"role": "replica"}), 0, vec![]),
             (
                 cluster(&[]),
                 json!({"watchdog_failed": true}),
-                "0.000",
+                0,
                 vec![(Severity::Error, "p1: its watchdog")],
             ),
         ] {
-            let mut member = answered("p1", status);
-            member.metrics =
-                Ok(Metrics(format!("hathi_lease_seconds_left{{name=\"p1\"}} {lease}")));
+            status["diagnostics"] = json!({"lease_left_ms": lease});
+            let member = answered("p1", status);
             assert_findings(&check_members(&view, &[member]), &expected);
         }
         assert_findings(

@@ -1,61 +1,20 @@
 //! The members' agents: whether their REST APIs answer, their HA loops work, and they reach the DCS.
 
-use super::clock::ClockReading;
 use super::dcs::is_slow;
 use super::finding::{Check, Finding};
-use crate::connection::Context;
 use crate::model::dynamic_settings;
-pub use crate::reports::member_metrics::Metrics;
-use futures::future::join3;
-use hathi_dcs::{ClusterView, Member, MemberName};
+use crate::reports::cluster_report::MemberReport;
+use crate::reports::member_status::NO_DIAGNOSTICS;
+use hathi_dcs::ClusterView;
 use hathi_model::problem::ProblemKind;
-use hathi_rest::status::StatusDocument;
-use http::{Method, StatusCode};
+use hathi_rest::status::CheckAge;
 use std::time::Duration;
 
 /// Time for which a check of an agent may be without a result.
-const LATE_CHECK_SECONDS: f64 = 60.0;
-
-/// What one member answered.
-#[derive(Clone, Debug)]
-pub struct MemberFacts {
-    pub name: MemberName,
-    /// The document of `GET /patroni`, or why there is none.
-    pub status: Result<StatusDocument, String>,
-    pub clock: Option<ClockReading>,
-    /// The answer of `GET /liveness`: the HA loop makes progress. `None`: no answer.
-    pub is_alive: Option<bool>,
-    /// The page of `GET /metrics`, or why there is none.
-    pub metrics: Result<Metrics, String>,
-}
-
-/// Asks one member.
-pub async fn fetch_facts(context: &Context<'_>, member: &Member) -> MemberFacts {
-    let get = |path| context.members.send(member, Method::GET, path, None);
-    let status = async {
-        let sent = chrono::Utc::now();
-        let answer = get("patroni").await;
-        (answer, sent, chrono::Utc::now())
-    };
-    let ((status, sent, received), liveness, metrics) =
-        join3(status, get("liveness"), Metrics::read(context, member)).await;
-    let clock =
-        status.as_ref().ok().and_then(|answer| ClockReading::of(&answer.headers, sent, received));
-    let document = status.map_err(|error| error.why).and_then(|answer| {
-        let document = serde_json::from_slice(&answer.body).ok();
-        document.ok_or_else(|| format!("GET /patroni: {}, and no status document", answer.status))
-    });
-    MemberFacts {
-        name: member.name.clone(),
-        status: document,
-        clock,
-        is_alive: liveness.ok().map(|answer| answer.status == StatusCode::OK),
-        metrics,
-    }
-}
+const LATE_CHECK_SECONDS: u64 = 60;
 
 /// Judges the agents.
-pub fn check_agents(view: &ClusterView, members: &[MemberFacts]) -> Vec<Finding> {
+pub fn check_agents(view: &ClusterView, members: &[MemberReport]) -> Vec<Finding> {
     let mut findings: Vec<Finding> =
         members.iter().flat_map(|member| check_member(view, member)).collect();
     if findings.is_empty() && !members.is_empty() {
@@ -67,22 +26,24 @@ pub fn check_agents(view: &ClusterView, members: &[MemberFacts]) -> Vec<Finding>
 }
 
 /// Tells when each check of an agent had its last result. One that hangs would otherwise seem to have found nothing.
-fn describe_checks(member: &MemberFacts) -> Option<Finding> {
-    let metrics = member.metrics.as_ref().ok()?;
-    let list = |metric, least: f64| {
-        let samples = metrics.samples(metric).filter(|(_, seconds)| *seconds >= least);
-        samples.map(|(check, seconds)| format!("{check} {seconds} s")).reduce(|a, b| a + ", " + &b)
+fn describe_checks(member: &MemberReport) -> Option<Finding> {
+    let checks = &member.diagnostics()?.checks;
+    let list = |seconds: fn(&CheckAge) -> Option<u64>| {
+        let items =
+            checks.iter().filter_map(|(check, age)| Some(format!("{check} {} s", seconds(age)?)));
+        items.reduce(|a, b| a + ", " + &b)
     };
-    if let Some(late) = list("hathi_check_pending_seconds", LATE_CHECK_SECONDS) {
+    if let Some(late) = list(|age| Some(age.pending_seconds).filter(|it| *it >= LATE_CHECK_SECONDS))
+    {
         let what = format!("these checks have had no result for long: {late}");
         let advice = "see whether its disks, its PostgreSQL and the leader answer";
         return Some(Finding::warning(Check::Member, &member.name, what, advice));
     }
-    let what = format!("time since each check: {}", list("hathi_check_age_seconds", 0.0)?);
+    let what = format!("time since each check: {}", list(|age| age.age_seconds)?);
     Some(Finding::good(Check::Member, &member.name, what))
 }
 
-fn check_member(view: &ClusterView, member: &MemberFacts) -> Vec<Finding> {
+fn check_member(view: &ClusterView, member: &MemberReport) -> Vec<Finding> {
     let name = &member.name;
     let status = match &member.status {
         Ok(status) => status,
@@ -118,9 +79,10 @@ fn check_member(view: &ClusterView, member: &MemberFacts) -> Vec<Finding> {
         let what = "its HA loop is not checked: GET /liveness has no answer";
         findings.push(Finding::skipped(Check::Member, name, what));
     }
-    // This line is also that of `fencing`, which reads the same page.
-    if let Err(why) = &member.metrics {
-        let what = format!("its lease and its requests to the DCS are not checked: {why}");
+    // This line is also that of `fencing`, which reads the same diagnostics.
+    if member.lacks_diagnostics() {
+        let what =
+            format!("its lease and its requests to the DCS are not checked: {NO_DIAGNOSTICS}");
         findings.push(Finding::skipped(Check::Member, name, what));
     }
     // Both times come from the member's wall clock, which may have jumped. A member that still knows the leader has read
@@ -136,7 +98,8 @@ fn check_member(view: &ClusterView, member: &MemberFacts) -> Vec<Finding> {
             "check the network between this member and the DCS: without it the member cannot lead";
         findings.push(Finding::error(Check::Member, name, what, advice));
     }
-    if let Some(mean) = member.metrics.as_ref().ok().and_then(mean_request)
+    let micros = member.diagnostics().and_then(|it| it.mean_store_request_micros);
+    if let Some(mean) = micros.map(Duration::from_micros)
         && is_slow(mean, view)
     {
         let what = format!(
@@ -149,38 +112,24 @@ fn check_member(view: &ClusterView, member: &MemberFacts) -> Vec<Finding> {
     findings
 }
 
-/// Returns the mean duration of a member's requests to the DCS. Only members of ours measure it.
-fn mean_request(metrics: &Metrics) -> Option<Duration> {
-    let count = metrics.sum("hathi_dcs_request_seconds_count").filter(|count| *count > 0.0)?;
-    Duration::try_from_secs_f64(metrics.sum("hathi_dcs_request_seconds_sum")? / count).ok()
-}
-
 #[cfg(test)]
-pub(super) mod tests {
+mod tests {
     use super::super::finding::Severity;
     use super::super::finding::tests::assert_findings;
     use super::*;
     use crate::model::cluster_health::tests::cluster;
-    use serde_json::{Value, json};
-
-    /// Makes a member that answered this document, on a clock that is right.
-    pub fn answered(name: &str, status: Value) -> MemberFacts {
-        let clock = Some(ClockReading::ahead_by(0));
-        let (name, metrics) = (name.into(), Ok(Metrics::default()));
-        MemberFacts {
-            name,
-            status: Ok(serde_json::from_value(status).unwrap()),
-            clock,
-            is_alive: Some(true),
-            metrics,
-        }
-    }
+    use crate::reports::clock_reading::ClockReading;
+    use crate::reports::cluster_report::tests::answered;
+    use serde_json::json;
 
     #[test]
     fn a_page_without_an_answer_is_a_skipped_check() {
         let good = answered("p1", json!({}));
-        let member = MemberFacts { is_alive: None, metrics: Err("refused".into()), ..good };
-        let expected = [(Severity::Skipped, "/liveness"), (Severity::Skipped, "checked: refused")];
+        let member = MemberReport { is_alive: None, runs_hathi: true, ..good };
+        let expected = [
+            (Severity::Skipped, "/liveness"),
+            (Severity::Skipped, "checked: its version of hathi"),
+        ];
         assert_findings(&check_agents(&cluster(&[]), &[member]), &expected);
     }
 
@@ -189,11 +138,8 @@ pub(super) mod tests {
         for (pending, expected) in
             [(2, (Severity::Good, "disk 75 s")), (70, (Severity::Warning, "disk 70 s"))]
         {
-            let labels = r#"{name="p1",check="disk"}"#;
-            let page = format!(
-                "hathi_check_age_seconds{labels} 75\nhathi_check_pending_seconds{labels} {pending}"
-            );
-            let member = MemberFacts { metrics: Ok(Metrics(page)), ..answered("p1", json!({})) };
+            let checks = json!({"disk": {"age_seconds": 75, "pending_seconds": pending}});
+            let member = answered("p1", json!({"diagnostics": {"checks": checks}}));
             assert_findings(&Vec::from_iter(describe_checks(&member)), &[expected]);
         }
     }
@@ -203,9 +149,7 @@ pub(super) mod tests {
         let view = cluster(&[]);
         let now = ClockReading::ahead_by(0).member.timestamp();
         let good = answered("p1", json!({"dcs_last_seen": now - 30, "cluster_unlocked": true}));
-        let page = "# TYPE x summary\nhathi_dcs_request_seconds_sum{a=\"b c\"} 3\n\
-                    hathi_dcs_request_seconds_sum{a=\"d\"} 1.5\nhathi_dcs_request_seconds_count{a=\"d\"} 3\n";
-        let slow = MemberFacts { metrics: Ok(Metrics(page.to_owned())), ..good.clone() };
+        let slow = answered("p1", json!({"diagnostics": {"mean_store_request_micros": 1_500_000}}));
         for (member, expected) in [
             (good.clone(), (Severity::Good, "all 1 members")),
             (slow, (Severity::Warning, "1500 ms on average")),
@@ -217,7 +161,7 @@ pub(super) mod tests {
                 (Severity::Error, "no space"),
             ),
             (
-                MemberFacts { status: Err("refused".into()), ..good.clone() },
+                MemberReport { status: Err("refused".into()), ..good.clone() },
                 (Severity::Error, "refused"),
             ),
             (
@@ -225,7 +169,7 @@ pub(super) mod tests {
                 (Severity::Warning, "not declared: plain;"),
             ),
             (
-                MemberFacts { is_alive: Some(false), ..good },
+                MemberReport { is_alive: Some(false), ..good },
                 (Severity::Error, "does not make progress"),
             ),
             (answered("p1", json!({"dcs_last_seen": now - 18_000})), (Severity::Good, "all 1")),

@@ -1,11 +1,14 @@
 //! The checks of `doctor`.
 //!
 //! ```text
-//!  DCS ─► view of the cluster ─┬─► REST APIs of all members ─┐
-//!                              └─► files, disk of this node ─┴─► facts ─► pure functions ─► Findings
+//!  DCS ─► view of the cluster ─┬─► ClusterReport ────────────┐
+//!                              └─► files, disk of this node ─┴─► pure functions ─► Findings
 //! ```
-//! Each file collects the facts of one subject and judges them. All requests run at the same time, each with a time
-//! limit. Never in here: a change of anything. A check that needs a login to the databases is left to `query`.
+//! Each file judges one subject. All requests run at the same time, each with a time limit.
+//!
+//! A check belongs here if it compares members, needs the operator's point of view, or must work without an agent. Any
+//! other belongs to the checks of the agent, whose problems `doctor`, `health` and the metrics all show.
+//! Never in here: a change of anything, or a login to the databases.
 
 mod backup;
 mod balancer;
@@ -26,11 +29,13 @@ mod postgres;
 mod replication;
 mod sites;
 
+pub use backup::describe_archive_lag;
 pub use finding::Severity;
 pub use postgres::format_version;
 
 use crate::connection::Context;
 use crate::model::groups::Group;
+use crate::reports::cluster_report::{ClusterReport, Questions};
 use finding::{Check, Finding};
 use hathi_dcs::ClusterView;
 use hathi_model::backup::Backups;
@@ -59,32 +64,43 @@ pub async fn run_checks(context: &Context<'_>, name: &str) -> Vec<Finding> {
 
 /// Checks what the DCS and the members tell of one group.
 async fn check_group(context: &Context<'_>, name: &str, (group, view): &Group) -> Vec<Finding> {
-    let requests = join_all(view.members.iter().map(|member| member::fetch_facts(context, member)));
-    let (members, health_checks, certificates, of_address) = tokio::join!(
-        requests,
-        balancer::probe_members(context, view),
+    let (report, certificates, of_address) = tokio::join!(
+        ask_members(context, view),
         certificate_hosts::check_members(name, view),
         floating_address::check_cluster(name, view),
     );
+    let findings = [judge(name, &report), of_address, certificates].into_iter().flatten();
+    findings.map(|finding| finding.in_group(*group)).collect()
+}
+
+/// Asks all members, and once more if there is not exactly one primary: in a switchover the first answers may come from
+/// before and after it.
+async fn ask_members<'a>(context: &Context<'_>, view: &'a ClusterView) -> ClusterReport<'a> {
+    let collect =
+        || ClusterReport::collect(&context.members, view, &view.members, Questions::Diagnostics);
+    let report = collect().await;
+    let primaries = report.members.iter().filter(|member| member.is_primary);
+    if primaries.count() == 1 { report } else { collect().await }
+}
+
+fn judge(name: &str, report: &ClusterReport<'_>) -> Vec<Finding> {
+    let (view, members) = (report.view, &report.members);
     let mut findings = dcs::check_configuration(view);
     findings.extend(sites::check_sites(view));
     findings.extend(replication::check_cluster(view));
     // The figure does not count on a member that is known to be gone.
-    let mut answers = view.members.iter().zip(&members);
-    let do_all_answer = answers.all(|(it, facts)| facts.status.is_ok() || view.is_gone(&it.name));
+    let do_all_answer = members.iter().all(|it| it.status.is_ok() || view.is_gone(&it.name));
     findings.extend(replication::check_survival(view, do_all_answer));
     findings.extend(fast_failover::check_cluster(view));
-    findings.extend(member::check_agents(view, &members));
-    findings.extend(postgres::check_servers(name, view, &members));
-    findings.extend(clock::check_clocks(&members));
-    findings.extend(failover_slots::check_slots(view, &members));
-    findings.extend(fencing::check_members(view, &members));
-    findings.extend(backup::check(&Backups::of(view), &members, chrono::Utc::now()));
+    findings.extend(member::check_agents(view, members));
+    findings.extend(postgres::check_servers(name, view, members));
+    findings.extend(clock::check_clocks(members));
+    findings.extend(failover_slots::check_slots(view, members));
+    findings.extend(fencing::check_members(view, members));
+    findings.extend(backup::check(&Backups::of(view), members, chrono::Utc::now()));
     findings.extend(members.iter().filter_map(backup::check_unarchived));
-    findings.extend(balancer::check_routing(view, &health_checks));
-    findings.extend(of_address);
-    findings.extend(certificates);
-    findings.into_iter().map(|finding| finding.in_group(*group)).collect()
+    findings.extend(balancer::check_routing(view, members));
+    findings
 }
 
 /// Checks the configuration file, and the machine if the file is that of a node.

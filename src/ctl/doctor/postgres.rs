@@ -1,16 +1,16 @@
 //! PostgreSQL of each member, as its status document shows it: version, system identifier, replay.
 
 use super::finding::{Check, Finding};
-use super::member::MemberFacts;
 use crate::console::shell_word;
 use crate::model::cluster_health::pending_restarts;
+use crate::reports::cluster_report::MemberReport;
 use hathi_dcs::{ClusterView, MemberName};
 use hathi_model::operation::OperationKind;
 use hathi_model::problem::ProblemKind;
 use std::collections::BTreeMap;
 
 /// Judges all servers of the cluster of this name.
-pub fn check_servers(cluster: &str, view: &ClusterView, members: &[MemberFacts]) -> Vec<Finding> {
+pub fn check_servers(cluster: &str, view: &ClusterView, members: &[MemberReport]) -> Vec<Finding> {
     let mut findings: Vec<Finding> = check_versions(members).into_iter().collect();
     let ids = members.iter().filter_map(|member| {
         Some((&member.name, member.status.as_ref().ok()?.database_system_identifier.as_deref()?))
@@ -32,7 +32,7 @@ pub fn check_servers(cluster: &str, view: &ClusterView, members: &[MemberFacts])
         );
         Finding::error(Check::Postgresql, name, what, advice)
     }));
-    let is_paused = |member: &&MemberFacts| {
+    let is_paused = |member: &&MemberReport| {
         member.status.iter().flat_map(|status| &status.xlog).any(|wal| wal.paused == Some(true))
     };
     findings.extend(members.iter().filter(is_paused).map(|member| {
@@ -56,7 +56,7 @@ pub fn check_servers(cluster: &str, view: &ClusterView, members: &[MemberFacts])
 }
 
 /// Compares the versions. `None`: no member tells one.
-fn check_versions(members: &[MemberFacts]) -> Option<Finding> {
+fn check_versions(members: &[MemberReport]) -> Option<Finding> {
     let mut versions: BTreeMap<u32, Vec<&MemberName>> = BTreeMap::new();
     for member in members {
         if let Some(version) = member.status.as_ref().ok().and_then(|status| status.server_version)
@@ -94,9 +94,9 @@ pub fn format_version(version: u32) -> String {
 mod tests {
     use super::super::finding::Severity;
     use super::super::finding::tests::assert_findings;
-    use super::super::member::tests::answered;
     use super::*;
     use crate::model::cluster_health::tests::cluster;
+    use crate::reports::cluster_report::tests::answered;
     use serde_json::{Value, json};
 
     #[test]

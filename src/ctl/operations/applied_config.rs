@@ -4,8 +4,7 @@
 
 use crate::connection::{Cluster, Context};
 use crate::outcome::CtlError;
-use crate::reports::member_metrics::Metrics;
-use crate::reports::member_status::fetch_status;
+use crate::reports::member_status::{NO_DIAGNOSTICS, fetch_diagnostics};
 use hathi_dcs::{ClusterView, Deadline, Member, masked_paths};
 use hathi_rest::config_hash;
 use hathi_tasks::join_all;
@@ -40,12 +39,8 @@ pub async fn load_view_when_applied(
         let view = cluster.load_view().await?;
         let Some(config) = &view.config else { return Ok(view) };
         let hash = hash_of_masked(context, &config.value).await;
-        let config_hash_value =
-            f64::from(hash.unwrap_or_else(|| config_hash::compute(&config.value)));
-        let probe = view
-            .members
-            .iter()
-            .map(|member| is_config_pending(context, member, config_hash_value, by));
+        let hash = hash.unwrap_or_else(|| config_hash::compute(&config.value));
+        let probe = view.members.iter().map(|member| is_config_pending(context, member, hash, by));
         let answers: Vec<_> = view.members.iter().zip(join_all(probe).await).collect();
         match answers.iter().find(|(_, is_pending)| matches!(is_pending, Ok(true))) {
             None => {
@@ -75,21 +70,19 @@ pub async fn load_view_when_applied(
 async fn is_config_pending(
     context: &Context<'_>,
     member: &Member,
-    config_hash_value: f64,
+    hash: u32,
     by: Deadline,
 ) -> Result<bool, String> {
-    let probe = async {
-        match Metrics::read(context, member).await?.sum(config_hash::METRIC_NAME) {
-            None => Ok(false),
-            Some(hash) if hash != config_hash_value => Ok(true),
-            // The member behind `--api-url` learns of a new record some milliseconds after the DCS.
-            Some(_) if context.api_url.is_some() => {
-                let status = fetch_status(context, member).await?;
-                Ok::<_, String>(status.pending_restart != member.data.pending_restart)
-            }
-            Some(_) => Ok(false),
+    let answer =
+        timeout(by.left().max(MIN_REQUEST_TIMEOUT), fetch_diagnostics(context, member)).await;
+    let status = answer.map_err(|_| "no answer in time".to_owned())?.map_err(|error| error.why)?;
+    match status.diagnostics {
+        None if member.data.agent.is_some() => Err(NO_DIAGNOSTICS.to_owned()),
+        None => Ok(false),
+        Some(diagnostics) if diagnostics.config_hash != hash => Ok(true),
+        // The member behind `--api-url` learns of a new record some milliseconds after the DCS.
+        Some(_) => {
+            Ok(context.api_url.is_some() && status.pending_restart != member.data.pending_restart)
         }
-    };
-    let answer = timeout(by.left().max(MIN_REQUEST_TIMEOUT), probe).await;
-    answer.map_err(|_| "no answer in time".to_owned())?
+    }
 }

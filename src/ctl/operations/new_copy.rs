@@ -59,9 +59,9 @@ impl<'a> NewCopy<'a> {
     ) -> Result<Self, MemberError> {
         let poll = join(fetch_status(context, member), fetch_decisions(context, member, 1));
         let (status, decisions) = poll.await;
-        let unsent = |why| MemberError { member: member.name.clone(), why, may_have_acted: false };
+        let unsent = |error| MemberError { may_have_acted: false, ..error };
         let old_start = status.map_err(unsent)?.postmaster_start_time;
-        let decisions = decisions.map_err(|error| unsent(error.why))?;
+        let decisions = decisions.map_err(unsent)?;
         Ok(Self {
             member,
             old_start,
@@ -79,10 +79,9 @@ impl<'a> NewCopy<'a> {
     }
 
     async fn poll(&self, context: &Context<'_>) -> Result<CopyState, MemberError> {
-        let status = context.members.send(self.member, Method::GET, "patroni", None);
+        let status = fetch_status(context, self.member);
         let (status, decisions) = join(status, fetch_decisions(context, self.member, 50)).await;
-        let status = serde_json::from_slice(&status?.body).unwrap_or_default();
-        Ok(self.copy_state(status, decisions?))
+        Ok(self.copy_state(status?, decisions?))
     }
 
     fn copy_state(&self, status: StatusDocument, decisions: Vec<DecisionDocument>) -> CopyState {

@@ -1,7 +1,7 @@
 //! The plan of an operation that stops writes, which the operator sees before the last question.
 //!
 //! ```text
-//!  GET /patroni, /decisions of all members ─► MemberReport ─► Plan ─► stderr, or the field `plan` of --json
+//!  ClusterReport ─► MemberFacts ─► Plan ─► stderr, or the field `plan` of --json
 //! ```
 //! Whether a member can take over is judged by the rule that the leader uses.
 
@@ -10,17 +10,15 @@ mod write_stop;
 
 use crate::connection::Context;
 use crate::model::dynamic_settings;
-use futures::future::{join, join_all};
+use crate::reports::cluster_report::{ClusterReport, MemberReport, Questions};
 use hathi_config::size_text;
 use hathi_dcs::{ClusterView, Failover, Lsn, Member, MemberName};
 use hathi_ha::{OTHER_SITE, SitePreference, is_in_site, overrule_gate};
 use hathi_model::command::SwitchoverRequest;
 use hathi_model::peers::Probe;
 use hathi_model::problem::ProblemKind;
-use hathi_rest::client::HttpAnswer;
-use hathi_rest::decision::{ALL_DECISIONS_PATH, DecisionDocument, parse_log};
-use hathi_rest::status::{StatusDocument, parse_probe};
-use http::Method;
+use hathi_rest::decision::DecisionDocument;
+use hathi_rest::status::StatusDocument;
 use serde::Serialize;
 use serde_json::Value;
 use std::io::{IsTerminal, stderr, stdout};
@@ -120,7 +118,9 @@ async fn build_plan(
     {
         return None;
     }
-    let reports = join_all(view.members.iter().map(|member| fetch_report(context, member))).await;
+    let questions = Questions::Decisions(Some(REQUEST_TIMEOUT));
+    let report = ClusterReport::collect(&context.members, view, &view.members, questions).await;
+    let reports: Vec<_> = report.members.into_iter().map(member_facts).collect();
     Some(Plan::new(view, operation, &reports))
 }
 
@@ -134,9 +134,9 @@ fn synchronous_standbys(view: &ClusterView) -> Vec<&MemberName> {
     sync.map(|sync| sync.value.voters.iter().collect()).unwrap_or_default()
 }
 
-/// What one member answered.
+/// What a plan needs of the answers of one member.
 #[derive(Debug)]
-struct MemberReport {
+struct MemberFacts {
     name: MemberName,
     probe: Probe,
     /// False if its receivers and slots are unknown.
@@ -151,23 +151,12 @@ struct MemberReport {
     decisions: Vec<DecisionDocument>,
 }
 
-async fn fetch_report(context: &Context<'_>, member: &Member) -> MemberReport {
-    let get = async |path: &str| -> Result<HttpAnswer, String> {
-        let request = context.members.send(member, Method::GET, path, None);
-        match tokio::time::timeout(REQUEST_TIMEOUT, request).await {
-            Ok(answer) => answer.map_err(|error| error.why),
-            Err(_) => Err("no answer in time".to_owned()),
-        }
-    };
-    let (status, decisions) = join(get("patroni"), get(ALL_DECISIONS_PATH)).await;
-    let body = status.as_ref().map(|answer| answer.body.clone()).unwrap_or_default();
-    let document: Option<StatusDocument> = serde_json::from_slice(&body).ok();
-    let has_status = document.is_some();
-    let document = document.unwrap_or_default();
-    let decisions = decisions.ok().filter(|answer| answer.status.is_success());
-    MemberReport {
-        name: member.name.clone(),
-        probe: status.map_or_else(Probe::Unreachable, |answer| parse_probe(&answer.body)),
+fn member_facts(report: MemberReport) -> MemberFacts {
+    let has_status = report.status.is_ok();
+    let document = report.status.unwrap_or_default();
+    MemberFacts {
+        name: report.name,
+        probe: report.probe,
         has_status,
         receivers: receivers(&document),
         unknown_slots: document.unknown_slots,
@@ -176,7 +165,7 @@ async fn fetch_report(context: &Context<'_>, member: &Member) -> MemberReport {
             .into_iter()
             .find(|problem| problem.kind == ProblemKind::SlotCopy.as_str())
             .map(|problem| problem.what),
-        decisions: decisions.and_then(|answer| parse_log(&answer.body)).unwrap_or_default(),
+        decisions: report.decisions.unwrap_or_default(),
     }
 }
 
@@ -230,7 +219,7 @@ struct Plan {
 }
 
 impl Plan {
-    fn new(view: &ClusterView, operation: PlannedOperation<'_>, reports: &[MemberReport]) -> Self {
+    fn new(view: &ClusterView, operation: PlannedOperation<'_>, reports: &[MemberFacts]) -> Self {
         let leader = view.leader_name();
         let is_member = |name: &str| {
             view.members.iter().any(|member| member.name.as_str().eq_ignore_ascii_case(name))
@@ -400,9 +389,9 @@ impl Plan {
 fn candidates(
     view: &ClusterView,
     request: &SwitchoverRequest,
-    reports: &[MemberReport],
+    reports: &[MemberFacts],
 ) -> Vec<Candidate> {
-    let lsn_of = |report: &MemberReport| match &report.probe {
+    let lsn_of = |report: &MemberFacts| match &report.probe {
         Probe::Answered(answer) => Some(answer.lsn),
         Probe::Stopped(_) | Probe::Unreachable(_) => None,
     };
@@ -506,8 +495,8 @@ mod tests {
         builder.build()
     }
 
-    fn reports(lsns: [u64; 4]) -> Vec<MemberReport> {
-        let report = |(name, lsn): (&str, u64)| MemberReport {
+    fn reports(lsns: [u64; 4]) -> Vec<MemberFacts> {
+        let report = |(name, lsn): (&str, u64)| MemberFacts {
             name: name.into(),
             probe: Probe::Answered(PeerStatus {
                 in_recovery: name != "a",

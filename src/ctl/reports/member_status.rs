@@ -1,21 +1,64 @@
 //! The status document of a member. It is newer than the member's record in the DCS, which may still describe the
 //! server before a restart.
 
-use crate::connection::Context;
+use super::clock_reading::ClockReading;
+use crate::connection::{Context, MemberClient, MemberError};
+use chrono::Utc;
 use hathi_dcs::Member;
-use hathi_rest::status::StatusDocument;
+use hathi_model::peers::Probe;
+use hathi_rest::status::{StatusDocument, parse_probe};
 use http::Method;
 
-/// Asks the member.
+/// The path of the status document with the agent's diagnostics.
+pub(super) const DIAGNOSTICS_PATH: &str = "patroni?diagnostics=true";
+/// The reason for which the answer of another server does not count.
+pub(super) const OTHER_SERVER: &str =
+    "the server at its address has another name or system identifier";
+/// The reason for which a member that runs hathi has no diagnostics.
+pub const NO_DIAGNOSTICS: &str = "its version of hathi sends no diagnostics";
+
+/// A status document that the member itself has sent.
+pub(super) struct StatusAnswer {
+    pub document: StatusDocument,
+    /// The document as a leader race reads it.
+    pub probe: Probe,
+    pub clock: Option<ClockReading>,
+}
+
+/// Reads the status document at `path`, and checks who answered: another server may have got the member's address.
+pub(super) async fn request_status(
+    client: &MemberClient,
+    member: &Member,
+    path: &str,
+) -> Result<StatusAnswer, MemberError> {
+    let failure = |why| MemberError { member: member.name.clone(), why, may_have_acted: false };
+    let sent = Utc::now();
+    let answer = client.send(member, Method::GET, path, None).await?;
+    let clock = ClockReading::of(&answer.headers, sent, Utc::now());
+    let document: StatusDocument = serde_json::from_slice(&answer.body)
+        .map_err(|_| failure(format!("GET /{path}: {}, and no status document", answer.status)))?;
+    let name = document.patroni.as_ref().and_then(|agent| agent.name.as_deref());
+    if name.is_some_and(|name| name != member.name.as_str()) {
+        return Err(failure(OTHER_SERVER.to_owned()));
+    }
+    Ok(StatusAnswer { document, probe: parse_probe(&answer.body), clock })
+}
+
+/// Asks one member.
 ///
 /// # Errors
-/// Why there is no answer, with the address.
+/// Why the member itself has not answered.
 pub async fn fetch_status(
     context: &Context<'_>,
     member: &Member,
-) -> Result<StatusDocument, String> {
-    let answer = context.members.send(member, Method::GET, "patroni", None).await;
-    let answer = answer.map_err(|error| error.why)?;
-    serde_json::from_slice(&answer.body)
-        .map_err(|_| "its answer is not a status document".to_owned())
+) -> Result<StatusDocument, MemberError> {
+    Ok(request_status(&context.members, member, "patroni").await?.document)
+}
+
+/// As [`fetch_status`], with the diagnostics. Patroni and hathi 0.2.0 send none.
+pub async fn fetch_diagnostics(
+    context: &Context<'_>,
+    member: &Member,
+) -> Result<StatusDocument, MemberError> {
+    Ok(request_status(&context.members, member, DIAGNOSTICS_PATH).await?.document)
 }

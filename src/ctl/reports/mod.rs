@@ -1,5 +1,6 @@
-//! What members report about themselves through their REST API: decisions, metrics and problems.
+//! What members report about themselves through their REST API.
 
-pub mod member_metrics;
+pub mod clock_reading;
+pub mod cluster_report;
 pub mod member_status;
 pub mod reported_problem;

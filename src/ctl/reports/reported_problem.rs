@@ -1,11 +1,10 @@
 //! The problems that a member reports in its status document.
 
-use crate::connection::Context;
-use hathi_dcs::{ClusterView, Member};
+use super::cluster_report::{ClusterReport, MemberReport};
+use super::member_status::OTHER_SERVER;
+use hathi_dcs::ClusterView;
 use hathi_model::problem::ProblemKind;
 use hathi_rest::status::{ProblemDocument, StatusDocument};
-use hathi_tasks::join_all;
-use http::Method;
 use std::time::Duration;
 
 /// Time for which a command that shows the cluster waits for the problems of a member.
@@ -30,40 +29,17 @@ pub struct ReportedProblems {
     pub stops_writes: bool,
 }
 
-/// Asks all members, and waits for `limit` at most. The records in the DCS do not have the problems, because a DCS that
-/// refuses writes is one of them.
-pub async fn of_cluster(
-    context: &Context<'_>,
+/// Returns the status, unless it describes the data of another cluster, which may have a member of the same name.
+fn own_status<'a>(
     view: &ClusterView,
-    limit: Duration,
-) -> ReportedProblems {
-    let requests = view.members.iter().map(|member| fetch_problems(context, view, member, limit));
-    describe(view, join_all(requests).await)
-}
-
-/// Asks one member. The error tells why there is no answer.
-async fn fetch_problems(
-    context: &Context<'_>,
-    view: &ClusterView,
-    member: &Member,
-    limit: Duration,
-) -> Result<StatusDocument, String> {
-    let request = context.members.send(member, Method::GET, "health", None);
-    let answer = tokio::time::timeout(limit, request).await;
-    let answer = answer.map_err(|_| "no answer in time".to_owned())?.map_err(|error| error.why)?;
-    let status: StatusDocument = serde_json::from_slice(&answer.body)
-        .map_err(|_| format!("GET /health: {}, and no status document", answer.status))?;
-    // Another server may have got the address.
-    let is_own = |reported: Option<String>, expected: Option<&str>| {
-        reported.zip(expected).is_none_or(|(reported, expected)| reported == expected)
-    };
-    let is_member =
-        is_own(status.patroni.clone().unwrap_or_default().name, Some(member.name.as_str()))
-            && is_own(status.database_system_identifier.clone(), view.initialize.as_deref());
-    if is_member {
+    member: &'a MemberReport,
+) -> Result<&'a StatusDocument, &'a str> {
+    let status = member.status.as_ref().map_err(String::as_str)?;
+    let ids = status.database_system_identifier.as_deref().zip(view.initialize.as_deref());
+    if ids.is_none_or(|(reported, expected)| reported == expected) {
         Ok(status)
     } else {
-        Err("the server at its address has another name or system identifier".to_owned())
+        Err(OTHER_SERVER)
     }
 }
 
@@ -92,19 +68,23 @@ fn describe_problem(
     Some(Vec::from_iter(lines.iter().map(|line| line.replace(char::is_control, " "))).join("\n   "))
 }
 
-/// Makes the lines. The answers are in the order of the members.
-fn describe(view: &ClusterView, answers: Vec<Result<StatusDocument, String>>) -> ReportedProblems {
+/// Makes the lines. The records in the DCS do not have the problems, because a DCS that refuses writes is one of them.
+pub fn describe(report: &ClusterReport<'_>) -> ReportedProblems {
+    let view = report.view;
     let mut reported = ReportedProblems::default();
     // Every member reports the problems of the cluster.
     let mut kinds = std::collections::HashSet::new();
-    for (member, answer) in view.members.iter().zip(answers) {
+    for member in &report.members {
         let name = member.name.as_str();
-        if let Err(why) = &answer {
-            let line = format!("{name} does not answer, so its problems are unknown: {why}");
-            reported.unknown.push(line.replace(char::is_control, " "));
-            reported.silent.extend((!view.is_gone(&member.name)).then(|| name.to_owned()));
-        }
-        let status = answer.unwrap_or_default();
+        let status = match own_status(view, member) {
+            Ok(status) => status,
+            Err(why) => {
+                let line = format!("{name} does not answer, so its problems are unknown: {why}");
+                reported.unknown.push(line.replace(char::is_control, " "));
+                reported.silent.extend((!view.is_gone(&member.name)).then(|| name.to_owned()));
+                continue;
+            }
+        };
         reported.stops_writes |=
             status.unfit.to_serve().is_err() && view.leader_name() == Some(&member.name);
         let kept = status.kept_data.iter().map(|it| format!("{name}: {it}"));
@@ -126,6 +106,25 @@ mod tests {
     use super::*;
     use crate::model::cluster_health::tests::cluster;
     use hathi_dcs::Unfit;
+
+    /// Describes these answers of the members of `view`.
+    fn describe(
+        view: &ClusterView,
+        answers: Vec<Result<StatusDocument, String>>,
+    ) -> ReportedProblems {
+        let members = view.members.iter().zip(answers).map(|(member, status)| MemberReport {
+            status,
+            ..MemberReport::silent(member.name.clone(), "")
+        });
+        super::describe(&ClusterReport { view, members: members.collect() })
+    }
+
+    #[test]
+    fn a_member_with_the_data_of_another_cluster_has_unknown_problems() {
+        let status =
+            StatusDocument { database_system_identifier: Some("5".into()), ..Default::default() };
+        assert_eq!(describe(&cluster(&[]), vec![Ok(status)]).silent, ["p1"]);
+    }
 
     #[test]
     fn a_silent_member_has_unknown_problems() {

@@ -188,7 +188,10 @@ impl RollingRestart<'_> {
         progress: &mut Progress<'_>,
     ) -> Outcome {
         let console = self.context.console;
-        let old_start = match fetch_status(self.context, step.member).await {
+        let old_start = match fetch_status(self.context, step.member)
+            .await
+            .map_err(|error| error.why)
+        {
             Ok(status) => status.postmaster_start_time,
             Err(why) => {
                 console.print_notice(format!("Error: {} does not answer: {why}", step.member.name));
@@ -292,7 +295,10 @@ impl RollingRestart<'_> {
     async fn fetch_statuses(&self) -> Vec<MemberAnswer<'_>> {
         let context = self.context;
         let answers = self.view.members.iter().map(|member| async move {
-            MemberAnswer { member, status: fetch_status(context, member).await }
+            MemberAnswer {
+                member,
+                status: fetch_status(context, member).await.map_err(|error| error.why),
+            }
         });
         join_all(answers).await
     }
