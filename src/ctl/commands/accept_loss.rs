@@ -1,8 +1,8 @@
 //! Accepts a loss that the cluster reports as a problem.
 
-use super::dcs::poll;
 use crate::connection::{Cluster, Context};
 use crate::model::dynamic_settings;
+use crate::operations::wait::poll;
 use crate::outcome::{CtlError, Outcome};
 use hathi_dcs::ClusterView;
 use hathi_model::archive::{ArchiveGap, end_gap};

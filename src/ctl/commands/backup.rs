@@ -3,18 +3,19 @@
 mod turn_on;
 
 use super::restart::{self, RestartArguments};
-use crate::connection::{Cluster, ClusterChanges, Context};
+use crate::connection::{Cluster, Context};
 use crate::console::Console;
 use crate::doctor::describe_archive_lag;
 use crate::model::copy_progress::format_duration;
+use crate::model::dynamic_settings;
 use crate::model::groups::Groups;
-use crate::model::{dynamic_settings, schedule};
+use crate::operations::wait::{StoreFailure, Wait};
 use crate::outcome::{CtlError, Outcome};
 use crate::output::{Column, Format, Table};
 use crate::reports::member_status::fetch_diagnostics;
 use chrono::{DateTime, Utc};
 use futures::future::try_join_all;
-use hathi_dcs::{ClusterView, Deadline};
+use hathi_dcs::ClusterView;
 use hathi_model::backup::{self, BackupResult, BackupRun, Backups, CLAIM_EXPIRY_MS};
 use hathi_model::operation::{Operations, UpdateError};
 use hathi_postgres::repository::{self, BackupError, Wanted, format_time};
@@ -22,8 +23,8 @@ use serde_json::{Value, json};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Longest time between two reads of the DCS, if its watch reports nothing.
-const MAX_READ_INTERVAL: Duration = Duration::from_secs(2);
+/// Pause between two searches of the repository for a restore point.
+const SEARCH_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Time limit in milliseconds, beyond one `loop_wait`, for the restore point after the backups of a formation.
 const RESTORE_POINT_LIMIT_MS: u64 = 90_000;
@@ -129,17 +130,15 @@ async fn show_restore_point(
             Wanted { backup: taken.get(at).cloned(), ..Wanted::present(view, major) },
         )
     }));
-    let by = Deadline::in_ms(
-        dynamic_settings::timing(&groups.first().1).loop_wait_ms() + RESTORE_POINT_LIMIT_MS,
-    );
-    let time = loop {
-        let found = repository::find_restore_point(&sources, &settings).await.map_err(refusal)?;
-        let found = found.filter(|it| it.ranges.iter().all(Option::is_some));
-        if found.is_some() || taken.is_empty() || by.left().is_zero() {
-            break found.map(|it| it.point.0);
-        }
-        tokio::time::sleep(MAX_READ_INTERVAL).await;
+    let limit_ms =
+        dynamic_settings::timing(&groups.first().1).loop_wait_ms() + RESTORE_POINT_LIMIT_MS;
+    let search = async |wait: &mut Wait| {
+        let found = repository::find_restore_point(&sources, &settings).await?;
+        let time = found.filter(|it| it.ranges.iter().all(Option::is_some)).map(|it| it.point.0);
+        Ok((time.is_some() || taken.is_empty() || wait.is_over()).then_some(time))
     };
+    let wait = Wait::every(SEARCH_INTERVAL).at_most(Duration::from_millis(limit_ms));
+    let time = wait.until(search).await.map_err(refusal)?;
     context.console.set_json_field("restore_point", json!(time));
     context.console.print_line(match time {
         Some(time) => format!("The last restore point of all groups is of {}.", format_time(time)),
@@ -249,16 +248,16 @@ async fn cancel(console: &Console, cluster: &Cluster) -> Result<Outcome, CtlErro
             .ok_or_else(|| UpdateError::Refused("no backup and no verification runs".into()))
     });
     let run = asked.await.map_err(|error| CtlError::refused(error.to_string()))?;
-    let (mut changes, by) = (ClusterChanges::of([cluster]), Deadline::in_ms(2 * CLAIM_EXPIRY_MS));
-    while Backups::of(&cluster.load_view().await?).running.is_some_and(|it| it.is_same(&run)) {
-        if by.left().is_zero() {
-            return Err(CtlError::refused(format!(
-                "{} has not ended it: restart that agent",
-                run.member
-            )));
+    let has_ended = async |wait: &mut Wait, view: ClusterView| {
+        let is_running = Backups::of(&view).running.is_some_and(|it| it.is_same(&run));
+        if is_running && wait.is_over() {
+            let why = format!("{} has not ended it: restart that agent", run.member);
+            return Err(CtlError::refused(why));
         }
-        changes.next(Instant::now() + MAX_READ_INTERVAL).await;
-    }
+        Ok((!is_running).then_some(()))
+    };
+    let wait = Wait::for_changes(cluster).at_most(Duration::from_millis(2 * CLAIM_EXPIRY_MS));
+    wait.until_view(cluster, StoreFailure::Ends, has_ended).await?;
     let when = if run.is_verification() { "after the next backup" } else { "in an hour" };
     console.print_line(format!(
         "Success: the {} on {} has ended; the agents try again {when}",
@@ -287,64 +286,52 @@ async fn wait(
     request: DateTime<Utc>,
     verifies: bool,
 ) -> Result<BackupResult, CtlError> {
-    let (mut changes, mut printed) = (ClusterChanges::of([cluster]), String::new());
-    let (mut seen, mut idle_since) = (Backups::default(), Instant::now());
+    let (mut seen, mut changed_at) = (Backups::default(), Instant::now());
     let verb = if verifies { "verifies" } else { "takes" };
     let serves = |run: &BackupRun| run.request == Some(request);
-    loop {
-        let line = match cluster.load_view().await {
-            Ok(view) => {
-                let mut backups = Backups::of(&view);
-                let requested = *backups.request_mut(verifies);
-                if let Some(result) = backups
-                    .results
-                    .iter()
-                    .chain(&backups.verification)
-                    .find(|result| serves(&result.run))
-                {
-                    return Ok(result.clone());
-                }
-                // The last member has its turn after four times `loop_wait`, and notices that within one more.
-                let patience_ms = 6 * dynamic_settings::timing(&view).loop_wait_ms() + 10_000;
-                let expiry = Duration::from_millis(CLAIM_EXPIRY_MS + patience_ms);
-                if backups != seen {
-                    (seen, idle_since) = (backups.clone(), Instant::now());
-                }
-                match &backups.running {
-                    Some(run) if idle_since.elapsed() > expiry => {
-                        return Err(CtlError::refused(format!(
-                            "the agent of {} has stopped during a backup, and no other member takes over: start it, or {ADD_SECTION}",
-                            run.member
-                        )));
-                    }
-                    Some(run) if serves(run) => format!("{} {verb} the backup", run.member),
-                    _ if requested != Some(request) => {
-                        return Err(CtlError::refused(
-                            "the request was cancelled, or is no longer in the DCS: see `hathi ctl backup --list`",
-                        ));
-                    }
-                    Some(run) => {
-                        format!("{} first completes an earlier {}", run.member, run.noun())
-                    }
-                    None if idle_since.elapsed() > Duration::from_millis(patience_ms)
-                        && withdraw(cluster, request, verifies).await =>
-                    {
-                        return Err(not_taken(backup::obstacle(&view, true), verifies));
-                    }
-                    None => format!("waiting for a member that {verb} the backup"),
-                }
-            }
-            Err(error) => {
-                idle_since = Instant::now();
-                error.to_string()
-            }
-        };
-        if line != printed {
-            console.print_line(format!("{} {line}", schedule::message_timestamp()));
-            printed = line;
+    let look = async |wait: &mut Wait, view: ClusterView| {
+        let mut backups = Backups::of(&view);
+        let requested = *backups.request_mut(verifies);
+        if let Some(result) =
+            backups.results.iter().chain(&backups.verification).find(|result| serves(&result.run))
+        {
+            return Ok(Some(result.clone()));
         }
-        changes.next(Instant::now() + MAX_READ_INTERVAL).await;
-    }
+        // The last member has its turn after four times `loop_wait`, and notices that within one more.
+        let patience_ms = 6 * dynamic_settings::timing(&view).loop_wait_ms() + 10_000;
+        let expiry = Duration::from_millis(CLAIM_EXPIRY_MS + patience_ms);
+        if backups != seen {
+            (seen, changed_at) = (backups.clone(), Instant::now());
+        }
+        // No member can write while the DCS fails.
+        let idle = wait.failed_at.map_or(changed_at, |at| at.max(changed_at)).elapsed();
+        let line = match &backups.running {
+            Some(run) if idle > expiry => {
+                return Err(CtlError::refused(format!(
+                    "the agent of {} has stopped during a backup, and no other member takes over: start it, or {ADD_SECTION}",
+                    run.member
+                )));
+            }
+            Some(run) if serves(run) => format!("{} {verb} the backup", run.member),
+            _ if requested != Some(request) => {
+                return Err(CtlError::refused(
+                    "the request was cancelled, or is no longer in the DCS: see `hathi ctl backup --list`",
+                ));
+            }
+            Some(run) => {
+                format!("{} first completes an earlier {}", run.member, run.noun())
+            }
+            None if idle > Duration::from_millis(patience_ms)
+                && withdraw(cluster, request, verifies).await =>
+            {
+                return Err(not_taken(backup::obstacle(&view, true), verifies));
+            }
+            None => format!("waiting for a member that {verb} the backup"),
+        };
+        wait.print_progress(console, &line);
+        Ok(None)
+    };
+    Wait::for_changes(cluster).until_view(cluster, StoreFailure::IsShown(console), look).await
 }
 
 /// Removes the request. False: a member has taken it meanwhile, or the DCS does not answer.

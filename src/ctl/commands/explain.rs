@@ -13,6 +13,7 @@ mod records;
 use crate::connection::{Cluster, Context};
 use crate::model::{dynamic_settings, schedule};
 use crate::operations::selection;
+use crate::operations::wait::{StoreFailure, Wait};
 use crate::outcome::{CtlError, Outcome};
 use crate::reports::cluster_report::{ClusterReport, Questions};
 use crate::reports::reported_problem;
@@ -21,7 +22,7 @@ use hathi_dcs::{ClusterView, Member, MemberName};
 use hathi_rest::decision::{DecisionDocument, DecisionReason};
 use hathi_rest::survival::SurvivalDocument;
 use serde::{Serialize, Serializer};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// How long members are waited for that have not seen the last change of the leader. It wakes them at once, so usually
 /// this takes less than a second.
@@ -74,23 +75,21 @@ pub async fn run(context: &Context<'_>, arguments: &ExplainArguments) -> Result<
         console.set_json_field("if_lost", loss.document());
         return Ok(Outcome::Done);
     }
-    let began = Instant::now();
-    let (explanations, survival) = loop {
-        let view = cluster.load_view().await?;
+    let look = async |wait: &mut Wait, view: ClusterView| {
         let members = named_members(&cluster, &view, arguments.member.as_deref())?;
         let questions = Questions::Decisions(None);
         let report = ClusterReport::collect(&context.members, &view, members, questions).await;
         let is_late = report.members.iter().any(|member| {
             member.decisions.as_ref().is_ok_and(|log| is_outdated(&view, &member.name, log))
         });
-        if at.is_some() || !is_late || began.elapsed() >= CATCH_UP_TIMEOUT {
-            let explanations = explain_members(&report, at);
-            let is_of_cluster =
-                at.is_none() && arguments.member.is_none() && !explanations.is_empty();
-            break (explanations, is_of_cluster.then(|| SurvivalDocument::of(&view)));
+        if at.is_none() && is_late && !wait.is_over() {
+            return Ok(None);
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
+        let is_of_cluster = at.is_none() && arguments.member.is_none() && !view.members.is_empty();
+        Ok(Some((explain_members(&report, at), is_of_cluster.then(|| SurvivalDocument::of(&view)))))
     };
+    let wait = Wait::every(POLL_INTERVAL).at_most(CATCH_UP_TIMEOUT);
+    let (explanations, survival) = wait.until_view(&cluster, StoreFailure::Ends, look).await?;
     if let Some(at) = at {
         console.print_line(format!("At {}:", local_time(at)));
     }

@@ -3,16 +3,16 @@
 use crate::connection::{Cluster, Context, MemberError};
 use crate::model::cluster_health::vanished_names;
 use crate::model::{dynamic_settings, groups};
+use crate::operations::wait::{StoreFailure, Wait};
 use crate::operations::{preflight, replies, selection};
 use crate::outcome::{CtlError, Outcome};
 use crate::reports::member_status::fetch_status;
-use futures::StreamExt;
 use hathi_dcs::{ClusterView, Member, MemberName};
 use hathi_ha::recorded_primaries;
 use hathi_tasks::join_all;
 use http::{Method, StatusCode};
 use serde_json::{Value, json};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// `pause`, and what `resume` shares with it
 #[derive(Clone, Debug, clap::Args)]
@@ -163,22 +163,18 @@ async fn wait_for_members(
     pause: bool,
     limit: Duration,
 ) -> Result<Vec<MemberName>, CtlError> {
-    let began = Instant::now();
-    let mut changes = cluster.dcs.watch();
-    loop {
-        let view = cluster.load_view().await?;
+    let look = async |wait: &mut Wait, view: ClusterView| {
         let requests = view.members.iter().map(|member| is_paused(context, member));
         let answers = join_all(requests).await;
         let members = view.members.iter().zip(answers);
         let unconfirmed = members.filter(|(_, paused)| *paused != Some(pause));
         let unconfirmed: Vec<MemberName> =
             unconfirmed.map(|(member, _)| member.name.clone()).collect();
-        if unconfirmed.is_empty() || began.elapsed() >= limit {
-            return Ok(unconfirmed);
-        }
-        let left = limit.saturating_sub(began.elapsed()).min(Duration::from_secs(1));
-        let _ = tokio::time::timeout(left, changes.next()).await;
-    }
+        Ok((unconfirmed.is_empty() || wait.is_over()).then_some(unconfirmed))
+    };
+    let mut wait = Wait::for_changes(cluster).at_most(limit);
+    wait.interval = Duration::from_secs(1);
+    wait.until_view(cluster, StoreFailure::Ends, look).await
 }
 
 /// Returns what a member knows of the pause: by its record, or by its answer if the REST API is the only way, which

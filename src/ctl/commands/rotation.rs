@@ -7,6 +7,7 @@ use crate::connection::{Cluster, Context, ask_member};
 use crate::console::shell_word;
 use crate::model::groups::{Groups, line_about};
 use crate::operations::ongoing_operation::OngoingOperation;
+use crate::operations::wait::Wait;
 use crate::outcome::{CtlError, Outcome};
 use hathi_config::{DcsSection, RaftSection, Secret};
 use hathi_dcs::{ClusterView, Deadline, Scope, StoreServer};
@@ -217,19 +218,23 @@ impl RotationRun<'_> {
         let request = Request::Rotate { rotation: self.rotation.clone(), step };
         for (member, is_leader, _) in members {
             let name = &member.name;
-            let end = Deadline::in_ms(if is_leader { STEP_LIMIT_MS } else { REPLAY_LIMIT_MS });
-            let ask = || ask_member(member, &credentials, &request, Deadline::in_ms(STEP_LIMIT_MS));
-            while let Response::NotYet(why) = ask().await? {
-                if end.left().is_zero() && is_leader {
+            let ask = async |wait: &mut Wait| {
+                let by = Deadline::in_ms(STEP_LIMIT_MS);
+                let response = ask_member(member, &credentials, &request, by).await?;
+                let Response::NotYet(why) = response else { return Ok(Some(())) };
+                if !wait.is_over() {
+                    return Ok(None);
+                }
+                if is_leader {
                     return Err(format!("{name}: {why}; its log says why"));
                 }
                 // A delayed standby must not keep the old secret valid.
-                if end.left().is_zero() {
-                    self.context.console.warn(format!("{name}: {why}; it accepts the old passwords until it has replayed the change"));
-                    break;
-                }
-                tokio::time::sleep(POLL_INTERVAL).await;
-            }
+                let effect = "it accepts the old passwords until it has replayed the change";
+                self.context.console.warn(format!("{name}: {why}; {effect}"));
+                Ok(Some(()))
+            };
+            let limit_ms = if is_leader { STEP_LIMIT_MS } else { REPLAY_LIMIT_MS };
+            Wait::every(POLL_INTERVAL).at_most(Duration::from_millis(limit_ms)).until(ask).await?;
         }
         match step {
             RotationStep::Check | RotationStep::Prepare => {

@@ -4,12 +4,12 @@ use crate::connection::{Cluster, Context, FORCED_CONFIG};
 use crate::console::Console;
 use crate::model::cluster_health::missing_source;
 use crate::operations::ongoing_operation::OngoingOperation;
+use crate::operations::wait::{StoreFailure, Wait};
 use crate::operations::{preflight, replies};
 use crate::outcome::{CtlError, Outcome};
 use crate::output::cluster_table;
 use crate::plan::{self, PlannedOperation};
 use chrono::Local;
-use futures::StreamExt;
 use hathi_dcs::{ClusterView, Member, MemberName, Role, State};
 use hathi_rest::config_patch::apply_patch;
 use http::{Method, StatusCode};
@@ -179,28 +179,25 @@ async fn wait_for_role(
     change: &RoleChange<'_>,
     old_leader: &MemberName,
 ) -> Result<Outcome, CtlError> {
-    let began = Instant::now();
-    let limit = Duration::try_from_secs_f64(change.timeout).ok();
+    let limit = Duration::try_from_secs_f64(change.timeout).unwrap_or(Duration::MAX);
     let is_demotion = change.role == Role::StandbyLeader;
-    let mut changes = cluster.dcs.watch();
     let mut last_printed_at: Option<Instant> = None;
     let mut has_role_since: Option<Instant> = None;
-    loop {
-        let view = cluster.load_view().await?;
+    let look = async |wait: &mut Wait, view: ClusterView| {
         let progress = Progress::of(&view, old_leader, is_demotion);
         let time = Local::now().format("%Y-%m-%d %H:%M:%S");
         if progress.is_done(change.role) {
             let Some(why) = missing_source(&view) else {
                 console.print_line(format!("{time} cluster is successfully {}d", change.verb));
                 cluster_table::print_pretty(console, &cluster.with_view(&view));
-                return Ok(Outcome::Done);
+                return Ok(Some(Outcome::Done));
             };
             // The operator may be waiting to promote the source, which may send WAL only then.
             if has_role_since.get_or_insert_with(Instant::now).elapsed() >= STREAM_LIMIT {
                 console.print_notice(format!(
                     "Error: writes have stopped, but {why}; `hathi ctl explain` shows why"
                 ));
-                return Ok(Outcome::Unknown);
+                return Ok(Some(Outcome::Unknown));
             }
         }
         if last_printed_at
@@ -209,12 +206,11 @@ async fn wait_for_role(
             console.print_line(format!("{time} {}", progress.describe()));
             last_printed_at = Some(Instant::now());
         }
-        if limit.is_some_and(|limit| began.elapsed() >= limit) {
-            return Ok(Outcome::Unknown);
-        }
-        let left = limit.map_or(Duration::MAX, |limit| limit.saturating_sub(began.elapsed()));
-        let _ = tokio::time::timeout(left.min(Duration::from_secs(1)), changes.next()).await;
-    }
+        Ok(wait.is_over().then_some(Outcome::Unknown))
+    };
+    let mut wait = Wait::for_changes(cluster).at_most(limit);
+    wait.interval = Duration::from_secs(1);
+    wait.until_view(cluster, StoreFailure::Ends, look).await
 }
 
 /// How far the change is.

@@ -1,18 +1,17 @@
 //! Waits until a cluster is as a script needs it.
 
-use crate::connection::{Cluster, ClusterChanges, Context};
+use crate::connection::{Cluster, Context};
 use crate::model::cluster_health::{
     joining_members, pending_restarts, streaming_problems, synchronous_standbys, vanished_members,
     working_leader,
 };
 use crate::operations::applied_config;
+use crate::operations::wait::Wait;
 use crate::outcome::{CtlError, Outcome};
 use hathi_dcs::{ClusterView, Deadline, Freshness, MemberName};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Longest time between two reads of the DCS, if its watch reports nothing.
-const MAX_READ_INTERVAL: Duration = Duration::from_secs(2);
 /// Shortest time for one read, so that `--timeout 0` asks once.
 const SHORTEST_READ: Duration = Duration::from_secs(1);
 
@@ -50,9 +49,8 @@ pub async fn run(context: &Context<'_>, arguments: &WaitArguments) -> Result<Out
         if arguments.timeout.is_finite() { arguments.timeout.clamp(0.0, 1e9) } else { 1e9 };
     let end = Instant::now() + Duration::from_secs_f64(seconds);
     let cluster = context.connect_with_retries(&name, end).await?;
-    let mut changes = ClusterChanges::of([&cluster]);
     let this_node = name_of_this_node(context, &cluster);
-    loop {
+    let look = async |wait: &mut Wait| {
         let left = (end - Instant::now()).max(SHORTEST_READ);
         let by = Deadline::in_ms(u64::try_from(left.as_millis()).unwrap_or(u64::MAX));
         let read = if arguments.condition == Condition::NoPendingRestart {
@@ -76,22 +74,22 @@ pub async fn run(context: &Context<'_>, arguments: &WaitArguments) -> Result<Out
             return Err(error);
         }
         let missing = match read.map(|view| arguments.condition.check(&view, this_node.as_ref())) {
-            Ok(Ok(met)) => {
-                console.print_line(met);
-                return Ok(Outcome::Done);
-            }
+            Ok(Ok(met)) => return Ok(Some(met)),
             Ok(Err(missing)) => missing,
             Err(error) => vec![error.to_string()],
         };
-        if Instant::now() >= end {
+        if wait.is_over() {
             return Err(CtlError::refused(format!(
                 "cluster {} after {seconds} s: {}",
                 cluster.label(),
                 missing.join("; ")
             )));
         }
-        changes.next(end.min(Instant::now() + MAX_READ_INTERVAL)).await;
-    }
+        Ok(None)
+    };
+    let wait = Wait::for_changes(&cluster).at_most(end - Instant::now());
+    console.print_line(wait.until(look).await?);
+    Ok(Outcome::Done)
 }
 
 /// Returns the name in the file of the command, if that is the file of a node of this cluster. Right after `hathi init`,

@@ -4,6 +4,7 @@
 //! with one line.
 
 use super::members::{MemberClient, body_text};
+use crate::operations::wait::Wait;
 use crate::outcome::CtlError;
 use async_trait::async_trait;
 use futures::StreamExt;
@@ -54,15 +55,13 @@ impl RestStore {
         wait_until: Instant,
     ) -> Result<Self, CtlError> {
         let mut store = Self { client, base: url.to_owned(), scope: String::new() };
-        let answer = loop {
+        let ask = async |_: &mut Wait| {
             let by = Deadline::in_ms(u64::try_from(limit.as_millis()).unwrap_or(u64::MAX));
             let answer = store.send(Method::GET, "cluster", None, by).await;
             let is_final = answer.as_ref().is_ok_and(|(status, _)| !status.is_server_error());
-            if is_final || Instant::now() + RETRY_INTERVAL >= wait_until {
-                break answer;
-            }
-            tokio::time::sleep(RETRY_INTERVAL).await;
+            (is_final || Instant::now() + RETRY_INTERVAL >= wait_until).then_some(answer)
         };
+        let answer = Wait::every(RETRY_INTERVAL).until_some(ask).await;
         let cluster = store.document("cluster", answer?)?;
         match serde_json::from_value::<ClusterDocument>(cluster).unwrap_or_default().scope {
             Some(scope) => store.scope = scope,

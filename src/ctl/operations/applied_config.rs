@@ -3,6 +3,7 @@
 //! A script that changes a parameter asks for pending restarts milliseconds later, when no record shows one yet.
 
 use crate::connection::{Cluster, Context};
+use crate::operations::wait::{StoreFailure, Wait};
 use crate::outcome::CtlError;
 use crate::reports::member_status::{NO_DIAGNOSTICS, fetch_diagnostics};
 use hathi_dcs::{ClusterView, Deadline, Member, masked_paths};
@@ -35,34 +36,34 @@ pub async fn load_view_when_applied(
     cluster: &Cluster,
     by: Deadline,
 ) -> Result<ClusterView, CtlError> {
-    loop {
-        let view = cluster.load_view().await?;
-        let Some(config) = &view.config else { return Ok(view) };
+    let look = async |wait: &mut Wait, view: ClusterView| {
+        let Some(config) = &view.config else { return Ok(Some(view)) };
         let hash = hash_of_masked(context, &config.value).await;
         let hash = hash.unwrap_or_else(|| config_hash::compute(&config.value));
-        let probe = view.members.iter().map(|member| is_config_pending(context, member, hash, by));
-        let answers: Vec<_> = view.members.iter().zip(join_all(probe).await).collect();
+        let probes = view.members.iter().map(|member| is_config_pending(context, member, hash, by));
+        let answers: Vec<_> =
+            view.members.iter().map(|it| &it.name).zip(join_all(probes).await).collect();
         match answers.iter().find(|(_, is_pending)| matches!(is_pending, Ok(true))) {
+            Some(_) if !wait.is_over() => Ok(None),
+            Some((name, _)) => Err(CtlError::refused(format!(
+                "{name} has not applied the dynamic configuration yet; hathi ctl doctor shows whether it reaches the DCS"
+            ))),
             None => {
-                for (member, answer) in &answers {
+                for (name, answer) in &answers {
                     if let Err(why) = answer {
                         context.console.warn(format!(
-                            "{} does not answer; its record may be out of date: {why}",
-                            member.name
+                            "{name} does not answer; its record may be out of date: {why}"
                         ));
                     }
                 }
-                return cluster.load_view().await;
+                cluster.load_view().await.map(Some)
             }
-            Some((member, _)) if by.left().is_zero() => {
-                return Err(CtlError::refused(format!(
-                    "{} has not applied the dynamic configuration yet; hathi ctl doctor shows whether it reaches the DCS",
-                    member.name
-                )));
-            }
-            Some(_) => tokio::time::sleep(POLL_INTERVAL).await,
         }
-    }
+    };
+    Wait::every(POLL_INTERVAL)
+        .at_most(by.left())
+        .until_view(cluster, StoreFailure::Ends, look)
+        .await
 }
 
 /// True if the member has not applied the configuration with this hash, or if its record does not show the result yet.

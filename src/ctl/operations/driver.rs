@@ -4,9 +4,9 @@
 //! The agents report slots, subscriptions and the archive in the record. The reports from before the start are the
 //! baseline that the cluster must reach again before "Success".
 
-use crate::connection::{Cluster, ClusterChanges, Context};
+use crate::connection::{Cluster, Context};
 use crate::console::Console;
-use crate::model::schedule;
+use crate::operations::wait::{StoreFailure, Wait};
 use crate::outcome::CtlError;
 use chrono::Utc;
 use hathi_dcs::{ClusterView, DcsError};
@@ -15,9 +15,6 @@ use hathi_model::operation::{
 };
 use std::time::Duration;
 use tokio::time::Instant;
-
-/// Longest time between two reads of the DCS, if its watch reports nothing.
-const MAX_READ_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The request of an operator, with what is particular to the beginning of its kind of operation.
 pub trait OperationRequest: Sync {
@@ -170,25 +167,15 @@ impl<'a> Driver<'a> {
         id: &str,
         progress: impl Fn(&R, &ClusterView) -> Option<String>,
     ) -> Result<(R, ClusterView), CtlError> {
-        let (mut changes, mut printed) = (ClusterChanges::of([&self.cluster]), String::new());
-        loop {
-            let line = match self.cluster.load_view().await {
-                Ok(view) => {
-                    let record = Operations::of(&view).find::<R>(id).cloned();
-                    let record = record.ok_or_else(|| self.replaced())?;
-                    match progress(&record, &view) {
-                        Some(line) => line,
-                        None => return Ok((record, view)),
-                    }
-                }
-                Err(error) => error.to_string(),
-            };
-            if line != printed && !line.is_empty() {
-                self.console.print_line(format!("{} {line}", schedule::message_timestamp()));
-                printed = line;
-            }
-            changes.next(Instant::now() + MAX_READ_INTERVAL).await;
-        }
+        let look = async |wait: &mut Wait, view: ClusterView| {
+            let record = Operations::of(&view).find::<R>(id).cloned();
+            let record = record.ok_or_else(|| self.replaced())?;
+            let Some(line) = progress(&record, &view) else { return Ok(Some((record, view))) };
+            wait.print_progress(self.console, &line);
+            Ok(None)
+        };
+        let failure = StoreFailure::IsShown(self.console);
+        Wait::for_changes(&self.cluster).until_view(&self.cluster, failure, look).await
     }
 
     /// Removes an operation that is not decided.

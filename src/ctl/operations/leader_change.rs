@@ -8,14 +8,14 @@
 use crate::connection::{Cluster, Context, MemberError};
 use crate::model::{dynamic_settings, schedule};
 use crate::operations::replies::{body, reasons, steps_ms};
+use crate::operations::wait::{StoreFailure, Wait};
 use crate::outcome::CtlError;
-use futures::StreamExt;
 use hathi_dcs::{ClusterView, Expect, Member, timestamp};
 use hathi_model::cluster_settings::ClusterSettings;
 use hathi_model::command::{OperatorReply, SwitchoverRequest};
 use serde_json::{Value, json};
 use std::convert::Infallible;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// Longest time that a member may work on the request while it answers others. It gives up much earlier.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(600);
@@ -94,16 +94,17 @@ async fn judge_new_leader(
     before: &ClusterView,
     request: &SwitchoverRequest,
 ) -> Option<OperatorReply> {
-    let (began, old) = (Instant::now(), before.leader_name());
-    loop {
-        let now = cluster.load_view().await.ok()?;
-        now.leader_name().filter(|leader| Some(*leader) != old)?;
-        let waited_ms = u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
-        if let Some(reply) = hathi_ha::judge_change(&now, request, old, waited_ms) {
-            return Some(reply);
+    let old = before.leader_name();
+    let look = async |wait: &mut Wait, now: ClusterView| {
+        if now.leader_name().is_none_or(|leader| Some(leader) == old) {
+            return Ok(Some(None));
         }
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
+        // The verdict has its own time limit.
+        let waited_ms = u64::try_from(wait.elapsed().as_millis()).unwrap_or(u64::MAX);
+        Ok(hathi_ha::judge_change(&now, request, old, waited_ms).map(Some))
+    };
+    let wait = Wait::every(Duration::from_millis(100));
+    wait.until_view(cluster, StoreFailure::Ends, look).await.ok()?
 }
 
 /// True if the end of the request is not known yet.
@@ -220,22 +221,22 @@ async fn wait_for_result(
 ) -> Option<OperatorReply> {
     let limit =
         Duration::from_secs(2 * u64::from(dynamic_settings::timing(before).loop_wait).max(10));
-    let (began, mut end) = (Instant::now(), limit);
+
     let longest_ms = hathi_ha::longest_preparation_ms(&ClusterSettings::stored(before));
     let mut refusal = None;
-    let mut changes = cluster.dcs.watch();
+
     // Between two steps of a new leader the request is gone and the leader not to be seen yet.
     let mut reads_without_request = 0;
-    while began.elapsed() < end {
+    let look = async |wait: &mut Wait| {
         if let Ok(now) = cluster.load_view().await {
             if hathi_ha::preparation_of_leader(&now).is_some() {
-                end = limit + began.elapsed().min(Duration::from_millis(longest_ms));
+                wait.limit = limit + wait.elapsed().min(Duration::from_millis(longest_ms));
             }
             let shown = now.leader_member().and_then(|leader| leader.data.preparation.as_ref());
             refusal = shown.and_then(|it| it.refusal.clone());
             match now.leader_name() {
                 Some(leader) if Some(leader) != before.leader_name() => {
-                    return judge_new_leader(cluster, before, request).await;
+                    return Some(judge_new_leader(cluster, before, request).await);
                 }
                 // A REST API shows scheduled requests only.
                 leader
@@ -250,14 +251,14 @@ async fn wait_for_result(
         }
         if reads_without_request > 1 {
             let why = "the members dropped the request; the log of the leader shows why";
-            let why = refusal.unwrap_or_else(|| why.to_owned());
+            let why = refusal.take().unwrap_or_else(|| why.to_owned());
             let text = format!("{} failed", request.title());
-            return Some(OperatorReply::new(503, text).with_reasons([why]));
+            return Some(Some(OperatorReply::new(503, text).with_reasons([why])));
         }
-        let pause = Duration::from_millis(if reads_without_request > 0 { 300 } else { 1_000 });
-        let _ = tokio::time::timeout(pause, changes.next()).await;
-    }
-    None
+        wait.interval = Duration::from_millis(if reads_without_request > 0 { 300 } else { 1_000 });
+        wait.is_over().then_some(None)
+    };
+    Wait::for_changes(cluster).at_most(limit).until_some(look).await
 }
 
 #[cfg(test)]

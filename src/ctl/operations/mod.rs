@@ -9,3 +9,4 @@ pub mod preflight;
 pub mod replies;
 pub mod selection;
 pub mod survey;
+pub mod wait;

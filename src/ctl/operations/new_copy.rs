@@ -4,8 +4,10 @@
 //! started later than the one before, and streams. Members that run Patroni do not tell how much is copied.
 
 use crate::connection::{Context, MemberError};
+use crate::console::Console;
 use crate::model::copy_progress;
 use crate::operations::ongoing_operation::OngoingOperation;
+use crate::operations::wait::Wait;
 use crate::outcome::Outcome;
 use crate::output::status_line::StatusLine;
 use crate::reports::member_status::fetch_status;
@@ -84,6 +86,46 @@ impl<'a> NewCopy<'a> {
         Ok(self.copy_state(status?, decisions?))
     }
 
+    /// Prints what one look has found. Returns how the copy has ended; `None`: it goes on.
+    fn report(
+        &mut self,
+        state: Result<CopyState, MemberError>,
+        console: &Console,
+        status_line: &mut StatusLine,
+    ) -> Option<Outcome> {
+        let name = &self.member.name;
+        let failed = format!("Failed: reinitialize for member {name}");
+        let (outcome, line) = match state {
+            Ok(CopyState::Done) => (Outcome::Done, format!("Reinitialize is completed on: {name}")),
+            Ok(CopyState::Failed(why)) => {
+                (Outcome::Failed, format!("{failed}, which tries it again: {why}"))
+            }
+            Ok(CopyState::DataKept(why)) => (Outcome::Failed, format!("{failed}: {why}")),
+            Ok(CopyState::Ongoing(state, progress)) => {
+                // A member reports `unknown` while it has no server to ask.
+                if self.state != state && state != "unknown" && stderr().is_terminal() {
+                    status_line.clear();
+                    console.print_notice(format!("  {name}: {state}"));
+                }
+                (self.state, self.progress, self.unreachable_since) = (state, progress, None);
+                return None;
+            }
+            Err(error) => {
+                if self.unreachable_since.get_or_insert_with(Instant::now).elapsed()
+                    < UNREACHABLE_TIMEOUT
+                {
+                    return None;
+                }
+                status_line.clear();
+                console.print_notice(format!("Error: {error}"));
+                return Some(Outcome::Unknown);
+            }
+        };
+        status_line.clear();
+        console.print_line(line);
+        Some(outcome)
+    }
+
     fn copy_state(&self, status: StatusDocument, decisions: Vec<DecisionDocument>) -> CopyState {
         let start = &status.postmaster_start_time;
         let streams = status.is_streaming() || self.member.data.tag_is_truthy("nostream");
@@ -120,77 +162,37 @@ pub async fn wait_for_copies(
     limit: Option<Duration>,
 ) -> Outcome {
     let console = context.console;
-    let began = Instant::now();
     let mut outcome = Outcome::Done;
-    let mut waiting = String::new();
     let mut completed: Vec<Value> = Vec::new();
     let mut status_line = StatusLine::new(console);
-    while !copies.is_empty() {
+    let mut ongoing: Option<OngoingOperation> = None;
+    let look = async |wait: &mut Wait| {
         let names: Vec<&str> = copies.iter().map(|copy| copy.member.name.as_str()).collect();
         let names = names.join(", ");
-        if names != waiting {
+        if wait.is_new(&names) {
             status_line.clear();
             console.print_line(format!("Waiting for reinitialize to complete on: {names}"));
-            waiting.clone_from(&names);
+            let next = OngoingOperation::new(format!("{names}: the reinitialize goes on"));
+            ongoing.replace(next).into_iter().for_each(OngoingOperation::finish);
         }
-        let ongoing = OngoingOperation::new(format!("{names}: the reinitialize goes on"));
-        if limit.is_some_and(|limit| began.elapsed() >= limit) {
-            outcome = outcome.worst(Outcome::Unknown);
-            break;
+        if wait.is_over() && !copies.is_empty() {
+            return Some(outcome.worst(Outcome::Unknown));
         }
-        let states = join_all(copies.iter().map(|copy| copy.poll(context))).await;
-        let mut left = Vec::new();
-        for (mut copy, state) in copies.into_iter().zip(states) {
-            let name = &copy.member.name;
-            match state {
-                Ok(CopyState::Done) => {
-                    status_line.clear();
-                    console.print_line(format!("Reinitialize is completed on: {name}"));
-                    completed.push(name.as_str().into());
-                }
-                Ok(CopyState::Failed(why)) => {
-                    status_line.clear();
-                    console.print_line(format!(
-                        "Failed: reinitialize for member {name}, which tries it again: {why}"
-                    ));
-                    outcome = outcome.worst(Outcome::Failed);
-                }
-                Ok(CopyState::DataKept(why)) => {
-                    status_line.clear();
-                    console.print_line(format!("Failed: reinitialize for member {name}: {why}"));
-                    outcome = outcome.worst(Outcome::Failed);
-                }
-                Ok(CopyState::Ongoing(state, progress)) => {
-                    // A member reports `unknown` while it has no server to ask.
-                    if copy.state != state && state != "unknown" && stderr().is_terminal() {
-                        status_line.clear();
-                        console.print_notice(format!("  {name}: {state}"));
-                    }
-                    (copy.state, copy.progress) = (state, progress);
-                    copy.unreachable_since = None;
-                    left.push(copy);
-                }
-                Err(error) => {
-                    if copy.unreachable_since.get_or_insert_with(Instant::now).elapsed()
-                        < UNREACHABLE_TIMEOUT
-                    {
-                        left.push(copy);
-                    } else {
-                        status_line.clear();
-                        console.print_notice(format!("Error: {error}"));
-                        outcome = outcome.worst(Outcome::Unknown);
-                    }
-                }
-            }
-        }
-        copies = left;
+        let mut states = join_all(copies.iter().map(|copy| copy.poll(context))).await.into_iter();
+        copies.retain_mut(|copy| {
+            let end = states.next().and_then(|state| copy.report(state, console, &mut status_line));
+            outcome = outcome.worst(end.unwrap_or(Outcome::Done));
+            completed
+                .extend((end == Some(Outcome::Done)).then(|| copy.member.name.as_str().into()));
+            end.is_none()
+        });
         let progress: Vec<String> = copies.iter().filter_map(NewCopy::progress).collect();
         status_line.show(progress.join("; "));
-        if !copies.is_empty() {
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
-        ongoing.finish();
-    }
+        ongoing.take_if(|_| copies.is_empty()).into_iter().for_each(OngoingOperation::finish);
+        copies.is_empty().then_some(outcome)
+    };
+    let outcome =
+        Wait::every(POLL_INTERVAL).at_most(limit.unwrap_or(Duration::MAX)).until_some(look).await;
     console.set_json_field("completed_members", completed);
     outcome
 }

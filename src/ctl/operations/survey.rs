@@ -5,6 +5,7 @@ use crate::model::consumers::{self, DataChange};
 use crate::model::protection::{Attempts, Expectation, Shortfall};
 use crate::model::{dynamic_settings, schedule};
 use crate::operations::driver::Driver;
+use crate::operations::wait::Wait;
 use crate::outcome::{CtlError, Outcome};
 use hathi_dcs::{ClusterView, MemberName};
 use hathi_model::operation::{self, OperationRecord};
@@ -104,10 +105,13 @@ impl Driver<'_> {
         id: &str,
         expectation: &Expectation<'_>,
     ) -> Result<Vec<Shortfall>, CtlError> {
-        let (mut waited, mut pause, mut printed) = (Duration::ZERO, FIRST_PAUSE, String::new());
+        let (mut pause, mut at_work_since) = (FIRST_PAUSE, None::<Instant>);
         let (mut attempts, mut hint_at) = (Attempts::new(), Some(Instant::now() + HINT_DELAY));
-        loop {
+        let look = async |wait: &mut Wait| {
             let began = Instant::now();
+            // The time in which a standby is at work does not count.
+            wait.limit += at_work_since.map_or(Duration::ZERO, |since| began - since);
+            let is_over = wait.is_over();
             let (record, view) = self.wait(id, |_: &R, _| None).await?;
             if record.replication().before.as_ref() != Some(expectation.before) {
                 return Err(CtlError::refused("the upgrade was rolled back meanwhile"));
@@ -131,15 +135,11 @@ impl Driver<'_> {
                 // Without the note a later command only looks again.
                 let _ = confirmed.await;
             }
-            if missing.is_empty() || waited >= PROTECTION_LIMIT {
-                return Ok(missing);
+            if missing.is_empty() || is_over {
+                return Ok(Some(missing));
             }
             let line = missing.iter().map(|it| it.what.as_str()).collect::<Vec<_>>().join("; ");
-            if line != printed {
-                self.console
-                    .print_line(format!("{} waiting: {line}", schedule::message_timestamp()));
-                printed = line;
-            }
+            wait.print_progress(self.console, &format!("waiting: {line}"));
             if hint_at.take_if(|at| is_at_work && *at <= began).is_some() {
                 self.console.print_line(format!(
                     "{} waiting: a copy or a start has no time limit. Ctrl-C is safe: the agents go on, and `hathi ctl {}` waits again",
@@ -147,12 +147,11 @@ impl Driver<'_> {
                     R::KIND.name()
                 ));
             }
-            tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(LONGEST_PAUSE);
-            if !is_at_work {
-                waited += began.elapsed();
-            }
-        }
+            (wait.interval, pause) = (pause, (pause * 2).min(LONGEST_PAUSE));
+            at_work_since = is_at_work.then_some(began);
+            Ok(None)
+        };
+        Wait::every(FIRST_PAUSE).at_most(PROTECTION_LIMIT).until(look).await
     }
 
     async fn ask_for_shortfalls<R: OperationRecord>(

@@ -1,9 +1,10 @@
 //! Changes the members of the embedded store.
 
 use super::promotion::{self, Consent};
-use super::{confirm, poll, status};
+use super::{confirm, status};
 use crate::connection::{Cluster, Context, is_open};
 use crate::model::store_health::count_voters;
+use crate::operations::wait::poll;
 use crate::outcome::{CtlError, Outcome};
 use crate::output::{Format, cluster_table};
 use crate::reports::member_status::fetch_status;

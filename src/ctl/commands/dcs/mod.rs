@@ -10,8 +10,6 @@ mod token;
 
 use crate::connection::{Cluster, Context};
 use crate::outcome::{CtlError, Outcome};
-use hathi_dcs::Deadline;
-use std::time::Duration;
 
 /// The commands below `dcs`.
 #[derive(Clone, Debug, clap::Subcommand)]
@@ -61,16 +59,4 @@ impl DcsCommand {
 /// Asks the question unless `force` is set.
 async fn confirm(context: &Context<'_>, force: bool, question: &str) -> Result<(), CtlError> {
     context.console.require_consent(force, question, "nothing was changed").await
-}
-
-/// Repeats `probe` until it finds a value. `None`: it has found none within `limit_ms`.
-pub(super) async fn poll<T>(limit_ms: u64, probe: impl AsyncFn() -> Option<T>) -> Option<T> {
-    let end = Deadline::in_ms(limit_ms);
-    while !end.left().is_zero() {
-        if let Some(found) = probe().await {
-            return Some(found);
-        }
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
-    None
 }

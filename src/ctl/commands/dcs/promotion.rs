@@ -1,11 +1,11 @@
 //! Offers the promotion that no election will make after `dcs recover`.
 
 use super::members::CHANGE_LIMIT_MS;
-use super::poll;
 use crate::commands::switchover::send_and_report;
 use crate::connection::{Cluster, Context};
 use crate::console::shell_word;
 use crate::model::dynamic_settings;
+use crate::operations::wait::poll;
 use crate::outcome::{CtlError, Outcome};
 use hathi_dcs::{ClusterView, Failover, MemberName, Role, State};
 use hathi_ha::survival::{Forecast, forecast};

@@ -13,6 +13,7 @@ use crate::connection::{Cluster, Context};
 use crate::console::shell_word;
 use crate::model::cluster_health::{streaming_problems, vanished_members, working_leader};
 use crate::model::dynamic_settings::is_paused;
+use crate::operations::wait::Wait;
 use crate::outcome::{CtlError, Outcome};
 use hathi_config::{CtlConfig, DcsSection, DcsUrl, Environment};
 use hathi_dcs::{ClusterView, Expect, Freshness, MemberName, Status};
@@ -264,14 +265,13 @@ async fn wait_for_members(
     what: &str,
     is_awaited: impl Fn(&ClusterView, &MemberName) -> bool,
 ) -> ClusterView {
-    let mut told = String::new();
-    loop {
+    let look = async |wait: &mut Wait| {
         let view =
             cluster.dcs.load(Freshness::Latest, cluster.deadline()).await.unwrap_or_default();
         let awaited: Vec<_> =
             members.iter().filter(|name| is_awaited(&view, name)).map(MemberName::as_str).collect();
         if awaited.is_empty() {
-            return view;
+            return Some(view);
         }
         let absent: Vec<_> =
             awaited.iter().copied().filter(|name| view.member(&(*name).into()).is_none()).collect();
@@ -279,12 +279,12 @@ async fn wait_for_members(
             "Waiting for {} {what}",
             if absent.is_empty() { awaited } else { absent }.join(", ")
         );
-        if line != told {
-            context.console.print_line(&line);
-            told = line;
+        if wait.is_new(&line) {
+            context.console.print_line(line);
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
+        None
+    };
+    Wait::every(POLL_INTERVAL).until_some(look).await
 }
 
 fn instructions(section: &DcsSection, cluster: &str) -> String {

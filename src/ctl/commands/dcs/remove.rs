@@ -3,10 +3,11 @@
 //! The embedded store keeps a list of its members, and removes one itself. With any other store the removal is one write
 //! of the key `operation`, on which the agents act.
 
-use super::{confirm, members, poll};
+use super::{confirm, members};
 use crate::connection::{Cluster, Context};
 use crate::model::dynamic_settings;
 use crate::model::groups::line_about;
+use crate::operations::wait::poll;
 use crate::outcome::{CtlError, Outcome};
 use hathi_config::DcsSection;
 use hathi_dcs::{ClusterView, Member, MemberName, Removal, Role, State, timestamp};

@@ -19,6 +19,7 @@ use crate::model::cluster_health::working_leader;
 use crate::model::dynamic_settings;
 use crate::operations::leader_change::with_preparation_shown;
 use crate::operations::replies::Replies;
+use crate::operations::wait::Wait;
 use crate::operations::{applied_config, selection};
 use crate::outcome::{CtlError, Outcome};
 use crate::output::status_line::StatusLine;
@@ -32,7 +33,7 @@ use hathi_model::command::SwitchoverRequest;
 use hathi_rest::restart;
 use hathi_tasks::join_all;
 use serde_json::Value;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// Time in which the cluster has to work again after each restart, unless `--timeout` sets another one.
 const DEFAULT_LIMIT: Duration = Duration::from_secs(300);
@@ -95,18 +96,18 @@ async fn load_settled_view(
     context: &Context<'_>,
     cluster: &Cluster,
 ) -> Result<ClusterView, CtlError> {
-    let began = Instant::now();
     let mut status_line = StatusLine::new(context.console);
-    loop {
+    let look = async |wait: &mut Wait| {
         let view =
             applied_config::load_view_when_applied(context, cluster, cluster.deadline()).await?;
         let cycle = Duration::from_secs(u64::from(dynamic_settings::timing(&view).loop_wait) + 2);
-        if have_same_limits_pending(&view) || began.elapsed() >= cycle {
-            return Ok(view);
+        if have_same_limits_pending(&view) || wait.elapsed() >= cycle {
+            return Ok(Some(view));
         }
         status_line.show("Waiting until all members know the changed parameters".to_owned());
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
+        Ok(None)
+    };
+    Wait::every(POLL_INTERVAL).until(look).await
 }
 
 /// Returns the time limit of `--timeout`, which is also that of each restart itself.
@@ -266,20 +267,21 @@ impl RollingRestart<'_> {
         &self,
         check: impl Fn(&[MemberAnswer<'_>]) -> Result<T, Blocker>,
     ) -> Result<T, String> {
-        let began = Instant::now();
         let mut status_line = StatusLine::new(self.context.console);
-        loop {
+        let look = async |wait: &mut Wait| {
             let why = match check(&self.fetch_statuses().await) {
-                Ok(value) => return Ok(value),
+                Ok(value) => return Ok(Some(value)),
                 Err(Blocker::Permanent(why)) => return Err(why),
                 Err(Blocker::Transient(why)) => why,
             };
-            if began.elapsed() >= self.limit {
+            if wait.is_over() {
                 return Err(format!("{why}, also after {} s", self.limit.as_secs()));
             }
             status_line.show(format!("Waiting: {why}"));
-            tokio::time::sleep((began.elapsed() / 5).clamp(MIN_POLL_INTERVAL, POLL_INTERVAL)).await;
-        }
+            wait.interval = (wait.elapsed() / 5).clamp(MIN_POLL_INTERVAL, POLL_INTERVAL);
+            Ok(None)
+        };
+        Wait::every(POLL_INTERVAL).at_most(self.limit).until(look).await
     }
 
     /// Refuses to begin while the cluster does not work.
