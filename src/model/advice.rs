@@ -2,6 +2,121 @@
 
 use crate::problem::{Problem, ProblemKind};
 use hathi_dcs::{ClusterView, MemberData, MemberName};
+use std::fmt;
+
+/// What the operator should do. Its commands are data, because their names are known only when it is published.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Advice(Vec<Part>);
+
+/// One part of an advice.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Part {
+    /// Finished words.
+    Text(String),
+    /// A command whose names are not known yet.
+    Run(Command),
+    /// What a failover loses, as long as that is not known.
+    UnknownLoss,
+}
+
+/// A command of `hathi ctl` that needs names.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Command {
+    /// Replaces the data of the member that has the problem.
+    Reinit,
+    /// Promotes the member that has the problem.
+    FailoverToThisMember,
+    /// Promotes the member of [`best_candidate`].
+    FailoverToBestMember,
+    /// Removes a member that is gone.
+    RemoveMember,
+    /// Accepts the loss of a slot.
+    AcceptSlotLoss,
+}
+
+impl Command {
+    /// Returns the command with these names, in backquotes. Without any it has a placeholder.
+    pub fn text(self, names: Option<&str>) -> String {
+        let (words, placeholder) = match self {
+            Self::Reinit => ("reinit", None),
+            Self::FailoverToThisMember => ("failover --candidate", Some("MEMBER")),
+            Self::FailoverToBestMember => ("failover --candidate", Some("NAME")),
+            Self::RemoveMember => ("dcs remove", Some("NAME")),
+            Self::AcceptSlotLoss => ("accept-loss --slot", Some("NAME")),
+        };
+        let names = names.or(placeholder).map(|it| format!(" {it}")).unwrap_or_default();
+        format!("`{PROGRAM}{words}{names}`")
+    }
+}
+
+impl Advice {
+    /// Turns each part for which `words` returns some into those words.
+    pub fn fill(mut self, words: impl Fn(&Part) -> Option<String>) -> Self {
+        for part in &mut self.0 {
+            if let Some(words) = words(part) {
+                *part = Part::Text(words);
+            }
+        }
+        self
+    }
+
+    /// Repeats the command for each of these names, with `separator` in between.
+    pub fn for_each(self, names: &[impl AsRef<str>], separator: &str) -> Self {
+        self.fill(|part| {
+            let Part::Run(command) = part else { return None };
+            Some(
+                Vec::from_iter(names.iter().map(|name| command.text(Some(name.as_ref()))))
+                    .join(separator),
+            )
+        })
+    }
+}
+
+impl From<&str> for Advice {
+    fn from(text: &str) -> Self {
+        Self(vec![text.into()])
+    }
+}
+
+impl From<&String> for Advice {
+    fn from(text: &String) -> Self {
+        text.as_str().into()
+    }
+}
+
+impl<const N: usize> From<[Part; N]> for Advice {
+    fn from(parts: [Part; N]) -> Self {
+        Self(parts.into())
+    }
+}
+
+impl From<&str> for Part {
+    fn from(text: &str) -> Self {
+        Self::Text(text.to_owned())
+    }
+}
+
+impl fmt::Display for Advice {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.iter().try_for_each(|part| match part {
+            Part::Text(text) => f.write_str(text),
+            Part::Run(command) => f.write_str(&command.text(None)),
+            Part::UnknownLoss => f.write_str("whether that loses commits cannot be known"),
+        })
+    }
+}
+
+/// The beginning of each command.
+const PROGRAM: &str = "hathi ctl ";
+
+/// Changes the commands in a text that arrives finished, from an agent or as the error of a task. `change` gets all that
+/// follows `hathi ctl `, up to the next command, and returns `None` to keep it.
+pub fn change_commands(text: &str, change: impl Fn(&str) -> Option<String>) -> String {
+    let pieces = text.split(PROGRAM).enumerate();
+    let pieces = pieces
+        .map(|(at, piece)| change(piece).filter(|_| at > 0).unwrap_or_else(|| piece.to_owned()));
+    Vec::from_iter(pieces).join(PROGRAM)
+}
 
 /// The beginning of the status line of a standby that may not lead. Tools search the log for these words of Patroni,
 /// although there is no leader to follow.
@@ -22,22 +137,25 @@ pub fn describe_delay(setting: &str) -> String {
 /// Puts the real names into the commands in a problem of the member `me` of the cluster `scope`. `NAME` stays only if
 /// there is no view, or no member that could be promoted.
 pub fn complete(problem: &mut Problem, scope: &str, me: &MemberName, view: Option<&ClusterView>) {
-    for text in [&mut problem.what, &mut problem.advice] {
-        *text = reword(text).replace("--candidate MEMBER", &format!("--candidate {me}"));
-        // These problems are about the data of this member.
-        if matches!(problem.kind, ProblemKind::Replication | ProblemKind::Ineligible) {
-            for end in ["`", " --"] {
-                *text = text.replace(
-                    &format!("hathi ctl reinit{end}"),
-                    &format!("hathi ctl reinit {scope} {me}{end}"),
-                );
-            }
-        }
-        if text.contains("--candidate NAME")
-            && let Some(candidate) = view.and_then(best_candidate)
-        {
-            *text = text.replace("--candidate NAME", &format!("--candidate {candidate}"));
-        }
+    let own_data = format!("{scope} {me}");
+    problem.fill_advice(|part| {
+        let Part::Run(command) = part else { return None };
+        let names = match command {
+            Command::Reinit => own_data.as_str(),
+            Command::FailoverToThisMember => me.as_str(),
+            Command::FailoverToBestMember => best_candidate(view?)?.as_str(),
+            Command::RemoveMember | Command::AcceptSlotLoss => return None,
+        };
+        Some(command.text(Some(names)))
+    });
+    problem.what = reword(&problem.what);
+    // These problems are about the data of this member, and may quote the error of a copy.
+    if matches!(problem.kind, ProblemKind::Replication | ProblemKind::Ineligible) {
+        problem.what = change_commands(&problem.what, |command| {
+            let rest = command.strip_prefix("reinit")?;
+            (rest.starts_with('`') || rest.starts_with(" --"))
+                .then(|| format!("reinit {own_data}{rest}"))
+        });
     }
 }
 

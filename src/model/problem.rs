@@ -1,6 +1,11 @@
 //! Problems of a member that last until an operator removes their cause. The HA loop learns only their effect on the
 //! fitness of the member.
 
+use crate::advice::Command::{
+    AcceptSlotLoss, FailoverToBestMember, FailoverToThisMember, Reinit, RemoveMember,
+};
+use crate::advice::Part::{Run, UnknownLoss};
+use crate::advice::{Advice, Part};
 use hathi_dcs::Unfit;
 use serde::Serialize;
 
@@ -30,15 +35,16 @@ macro_rules! problem_kinds {
             }
 
             /// Returns what the operator should do. [`crate::advice::complete`] puts the names into the commands.
-            pub fn advice(self) -> &'static str {
-                match self { $(Self::$variant => $advice,)+ }
+            pub fn advice(self) -> Advice {
+                match self { $(Self::$variant => Advice::from($advice),)+ }
             }
         }
     };
 }
 
-const GONE_ADVICE: &str =
-    "start its agent, or if it is permanently lost, run `hathi ctl dcs remove NAME`";
+fn gone_advice() -> [Part; 2] {
+    ["start its agent, or if it is permanently lost, run ".into(), Run(RemoveMember)]
+}
 
 problem_kinds! {
     /// The file system of the data or of the WAL is almost full.
@@ -90,8 +96,8 @@ problem_kinds! {
         "call pg_drop_replication_slot here, unless this member shall lead again",
     /// A declared logical slot is lost, and the operator has not accepted that.
     SlotLost = "slot_lost", "the consumer would miss changes" =>
-        "stop the consumer, run `hathi ctl accept-loss --slot NAME`, and give the consumer a new copy of the \
-         data; or remove the slot from the configuration",
+        ["stop the consumer, run ".into(), Run(AcceptSlotLoss),
+         ", and give the consumer a new copy of the data; or remove the slot from the configuration".into()],
     /// A standby that may become the leader has long lacked a declared logical slot.
     SlotCopy = "slot_copy", "a failover to this member loses the slot" =>
         "the log of this agent shows why the copy fails, and a failover slot is copied only while its consumer \
@@ -119,18 +125,19 @@ problem_kinds! {
         "`hathi ctl diff` shows the values; make them equal, or add the name to intended_differences",
     /// The data here lack something that a leader must have.
     Ineligible = "ineligible", "this member is not promoted unasked" =>
-        "start a member that has the missing WAL, so that it can lead; if there is none, `hathi ctl failover \
-         --candidate MEMBER` accepts the loss",
+        ["start a member that has the missing WAL, so that it can lead; if there is none, ".into(),
+         Run(FailoverToThisMember), " accepts the loss".into()],
     /// The cluster has had no leader for long.
     Election = "election", "the cluster accepts no writes" =>
-        "start the member that has the newest data; if no PostgreSQL runs as a primary, `hathi ctl failover \
-         --candidate NAME` overrules the election, and whether that loses commits cannot be known",
+        ["start the member that has the newest data; if no PostgreSQL runs as a primary, ".into(),
+         Run(FailoverToBestMember), " overrules the election, and ".into(), UnknownLoss],
     /// This member has owned the leader lock for long, and accepts no writes.
     Promotion = "promotion", "the cluster accepts no writes" =>
         "remove the cause; after primary_start_timeout another member takes over, if one can",
     /// This member has not streamed for long.
     Replication = "replication", "this member falls behind" =>
-        "remove the cause, the agent tries again; `hathi ctl reinit` replaces these data by a copy of the leader",
+        ["remove the cause, the agent tries again; ".into(), Run(Reinit),
+         " replaces these data by a copy of the leader".into()],
     /// Commits do not wait for the standbys that the agent has named, or may not.
     Synchronous = "synchronous", "commits may be on no standby" =>
         "see whether a checkpoint is slow or the disk hangs, and remove a value that ALTER SYSTEM has set",
@@ -165,18 +172,19 @@ problem_kinds! {
         "correct the file, which is then used without a reload; do not restart the agent before that",
     /// The DCS is older than the members, or empty.
     DcsOutdated = "dcs_outdated", "elections may wait, and the configuration may be old" =>
-        "start all members, above all the last primary, which writes the records again; then check `hathi ctl \
-         show-config`; `hathi ctl failover --candidate NAME` chooses a leader, and the old records cannot show \
-         whether that loses commits",
+        ["start all members, above all the last primary, which writes the records again; then check `hathi ctl \
+          show-config`; ".into(),
+         Run(FailoverToBestMember),
+         " chooses a leader, and the old records cannot show whether that loses commits".into()],
     /// Neither this member nor the DCS has anything of the cluster, and no new one was asked for.
     NoData = "no_data", "this member creates no database" =>
         "mount the volume and restart the agent, or start a member that has the data",
     /// A member of the embedded store does not answer.
     DcsVoters = "dcs_voters", "the store survives fewer failures" =>
-        GONE_ADVICE,
+        gone_advice(),
     /// Another member has lost its record.
     MemberGone = "member_gone", "the leader keeps WAL for it, and it cannot take over" =>
-        GONE_ADVICE,
+        gone_advice(),
     /// The last backup has failed, or one is overdue.
     Backup = "backup", "a restore needs an older backup" =>
         "`hathi ctl backup --list` shows the errors; remove the cause, and run `hathi ctl backup`",
@@ -225,8 +233,8 @@ impl ProblemKind {
     }
 
     /// Returns what the operator should do about these members, which are gone.
-    pub fn advice_for(self, names: &[&str]) -> String {
-        self.advice().replace("NAME", &names.join("` or `hathi ctl dcs remove "))
+    pub fn advice_for(self, names: &[&str]) -> Advice {
+        self.advice().for_each(names, " or ")
     }
 }
 
@@ -238,6 +246,9 @@ pub struct Problem {
     pub what: String,
     /// What the operator should do, and the page of the book that says more.
     pub advice: String,
+    /// The parts of which `advice` is made.
+    #[serde(skip)]
+    pub advice_parts: Advice,
     /// Its effect on the fitness of the member, unless the HA loop finds that itself.
     #[serde(skip)]
     pub unfit: Option<Unfit>,
@@ -250,19 +261,21 @@ impl Problem {
     }
 
     /// Makes a problem whose advice is not the usual one of its kind.
-    pub fn with_advice(kind: ProblemKind, what: &str, advice: &str) -> Self {
-        let what = what.lines().next().unwrap_or_default().to_owned();
-        Self {
-            kind,
-            what,
-            advice: format!("{advice} (runbook: docs/problems.md#{})", kind.as_str()),
-            unfit: None,
-        }
+    pub fn with_advice(kind: ProblemKind, what: &str, advice: impl Into<Advice>) -> Self {
+        let (what, advice_parts) =
+            (what.lines().next().unwrap_or_default().to_owned(), advice.into());
+        Self { kind, what, advice: with_runbook(kind, &advice_parts), advice_parts, unfit: None }
+    }
+
+    /// Puts words in the place of parts of the advice; see [`Advice::fill`].
+    pub fn fill_advice(&mut self, words: impl Fn(&Part) -> Option<String>) {
+        self.advice_parts = self.advice_parts.clone().fill(words);
+        self.advice = with_runbook(self.kind, &self.advice_parts);
     }
 
     /// The problem that these members are gone.
     pub fn gone(kind: ProblemKind, what: &str, names: &[&str]) -> Self {
-        Self::with_advice(kind, what, &kind.advice_for(names))
+        Self::with_advice(kind, what, kind.advice_for(names))
     }
 
     /// The problem that these declared logical slots are lost.
@@ -271,19 +284,28 @@ impl Problem {
             "the logical slots {} are lost, and their consumers cannot continue without missing changes",
             names.join(", ")
         );
-        let commands = names.join("` and `hathi ctl accept-loss --slot ");
-        let advice = ProblemKind::SlotLost.advice().replace("NAME", &commands);
-        Self::with_advice(ProblemKind::SlotLost, &what, &advice)
+        let kind = ProblemKind::SlotLost;
+        Self::with_advice(kind, &what, kind.advice().for_each(names, " and "))
     }
 
     /// The problem of a member that the gate excludes for this reason.
     pub fn ineligible(why: &str, lacks_tablespace: bool, is_diverged: bool) -> Self {
         let advice = if lacks_tablespace {
-            "mount its volume; if that is lost, `hathi ctl reinit` copies the leader, and without a leader `hathi ctl \
-             failover --candidate MEMBER` goes on without the tablespace"
+            Advice::from([
+                "mount its volume; if that is lost, ".into(),
+                Run(Reinit),
+                " copies the leader, and without a leader ".into(),
+                Run(FailoverToThisMember),
+                " goes on without the tablespace".into(),
+            ])
         } else if is_diverged {
-            "this may be the only copy of some commits, so save its data first; then `hathi ctl reinit` discards them, \
-             or `hathi ctl failover --candidate MEMBER` discards those of the leader"
+            Advice::from([
+                "this may be the only copy of some commits, so save its data first; then ".into(),
+                Run(Reinit),
+                " discards them, or ".into(),
+                Run(FailoverToThisMember),
+                " discards those of the leader".into(),
+            ])
         } else {
             ProblemKind::Ineligible.advice()
         };
@@ -291,9 +313,27 @@ impl Problem {
     }
 }
 
+fn with_runbook(kind: ProblemKind, advice: &Advice) -> String {
+    format!("{advice} (runbook: docs/problems.md#{})", kind.as_str())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_command_is_repeated_for_each_name() {
+        let gone = Problem::gone(ProblemKind::MemberGone, "", &["a", "b"]).advice;
+        assert!(
+            gone.contains("run `hathi ctl dcs remove a` or `hathi ctl dcs remove b` ("),
+            "{gone}"
+        );
+        let lost = Problem::lost_slots(&["x".into(), "y".into()]).advice;
+        assert!(
+            lost.contains("--slot x` and `hathi ctl accept-loss --slot y`, and give"),
+            "{lost}"
+        );
+    }
 
     /// A problem names a runbook, and the book has one for each kind.
     #[test]

@@ -174,7 +174,7 @@ pub fn problem(leader: &MemberName, all: &[Difference], intended: &[String]) -> 
     let (unfit, advice) = match worst {
         Harm::Corruption => (
             Unfit::Collation,
-            "give both the same C library or ICU, or run REINDEX after its promotion",
+            "give both the same C library or ICU, or run REINDEX after its promotion".into(),
         ),
         Harm::Safety | Harm::Writes | Harm::Logins | Harm::Archiving => {
             (Unfit::Difference, kind.advice())

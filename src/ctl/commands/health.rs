@@ -85,7 +85,7 @@ async fn report(context: &Context<'_>, groups: &Groups) -> (Health, Vec<String>)
         if health == Health::Healthy {
             console.print_line(healthy_line(
                 &label(&groups.cluster_name, *group),
-                note.take(),
+                note.take().and(survival.as_ref()),
                 view,
             ));
         }
@@ -118,10 +118,12 @@ async fn report(context: &Context<'_>, groups: &Groups) -> (Health, Vec<String>)
 }
 
 /// Returns all that is said of a healthy cluster. The members are left out if the line has no room for them.
-fn healthy_line(name: &str, survival: Option<&str>, view: &ClusterView) -> String {
-    let short =
-        format!("{name} is healthy{}", survival.unwrap_or_default().replacen(SUBJECT, " and", 1));
-    let short = short.replace("and survives no", "but survives no");
+fn healthy_line(name: &str, survival: Option<&SurvivalDocument>, view: &ClusterView) -> String {
+    let clause = survival.and_then(|it| {
+        let conjunction = if it.failures == 0 { "but" } else { "and" };
+        Some(format!(" {conjunction}{}", it.summary.strip_prefix(SUBJECT)?))
+    });
+    let short = format!("{name} is healthy{}", clause.unwrap_or_default());
     let members = summary(view);
     let of_replicas = members.split_once(", ").unwrap_or_default().1;
     let fits = |line: &String| line.len() <= 80 || !delayed_replicas(view).is_empty();
@@ -308,7 +310,7 @@ mod tests {
             assert!(lines[0].starts_with(start), "{lines:?}");
             assert_eq!(lines[0].contains(&survival.cause), health == Health::Degraded, "{lines:?}");
             if health == Health::Healthy {
-                let line = healthy_line("main", Some(&lines[0]), &view);
+                let line = healthy_line("main", Some(&survival), &view);
                 assert!(
                     line.starts_with("main is healthy ")
                         && line.contains(" survives ")

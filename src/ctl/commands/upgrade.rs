@@ -169,7 +169,7 @@ fn check_cluster(view: &ClusterView, held_back: Option<&MemberName>) -> Result<M
 }
 
 /// Returns what the members' checks have found, and what only all of them together show.
-fn obstacles(upgrade: &Upgrade, view: &ClusterView) -> Vec<String> {
+fn obstacles(upgrade: &Upgrade, view: &ClusterView, cluster: &str) -> Vec<String> {
     let of_leader = upgrade.checks.get(&upgrade.leader);
     let mut obstacles = Vec::new();
     for member in &view.members {
@@ -180,7 +180,7 @@ fn obstacles(upgrade: &Upgrade, view: &ClusterView) -> Vec<String> {
                 if check.obstacles.is_empty()
                     && of_leader.is_some_and(|it| it.obstacles.is_empty() && it.has_checksums != check.has_checksums)
                 {
-                    obstacles.push(format!("{name}: its data checksums differ from the leader's: run `hathi ctl reinit CLUSTER {} --full`", shell_word(name)));
+                    obstacles.push(format!("{name}: its data checksums differ from the leader's: run `hathi ctl reinit {cluster} {} --full`", shell_word(name)));
                 }
             }
             Some(_) | None => obstacles.push(format!(
@@ -247,16 +247,14 @@ impl OperationRequest for NewUpgrade {
         upgrade: &Upgrade,
         view: &ClusterView,
     ) -> Result<bool, CtlError> {
-        let found =
-            [obstacles(upgrade, view), consumers::upgrade_obstacles(upgrade, view)].concat();
+        let found = [
+            obstacles(upgrade, view, &driver.cluster.name),
+            consumers::upgrade_obstacles(upgrade, view),
+        ]
+        .concat();
         driver.console.set_json_field("upgrade", json!(upgrade));
         if !found.is_empty() {
-            // Neither the record nor the view has the name of the cluster.
-            let reinit = format!("reinit {}", driver.cluster.name);
-            for obstacle in &found {
-                let obstacle = obstacle.replace("reinit CLUSTER", &reinit);
-                driver.console.print_line(format!("  {obstacle}"));
-            }
+            found.iter().for_each(|obstacle| driver.console.print_line(format!("  {obstacle}")));
             return Err(CtlError::refused(
                 "the cluster cannot be upgraded until the above is fixed; nothing was changed",
             ));
@@ -274,7 +272,8 @@ impl OperationRequest for NewUpgrade {
         if check_cluster(view, upgrade.request.held_back.as_ref())? != upgrade.leader {
             return Err("the leader has changed since the check: run the command again".into());
         }
-        obstacles(upgrade, view).into_iter().next().map_or(Ok(()), Err)?;
+        // Neither the record nor the view has the name of the cluster.
+        obstacles(upgrade, view, "CLUSTER").into_iter().next().map_or(Ok(()), Err)?;
         consumers::upgrade_obstacles(upgrade, view).into_iter().next().map_or(Ok(()), Err)?;
         upgrade.checks.retain(|name, _| view.member(name).is_some());
         upgrade.step = OperationStep::Running;
@@ -513,7 +512,7 @@ mod tests {
                 UpgradeCheck { from: 15, has_checksums, ..UpgradeCheck::default() },
             );
         }
-        let found = obstacles(&upgrade, &view(&[]));
+        let found = obstacles(&upgrade, &view(&[]), "main");
         assert!(
             matches!(&found[..], [b, c] if b.starts_with("b: its data checksums") && c.contains("Patroni")),
             "{found:?}"

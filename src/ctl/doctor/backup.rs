@@ -54,8 +54,11 @@ pub fn check_unarchived(member: &MemberReport) -> Option<Finding> {
     Some(if lag.unarchived_age_seconds <= timeout.saturating_mul(2).saturating_add(60) {
         Finding::good(Check::Archive, "archive", what)
     } else {
-        let advice =
-            if timeout == 0 { "set archive_timeout" } else { ProblemKind::Archive.advice() };
+        let advice = if timeout == 0 {
+            "set archive_timeout".to_owned()
+        } else {
+            ProblemKind::Archive.advice().to_string()
+        };
         Finding::warning(Check::Archive, "archive", what, advice)
     })
 }

@@ -22,7 +22,7 @@ pub fn check(data_dir: &Path) -> Vec<Finding> {
 }
 
 fn check_free_space(path: &Path, space: DiskSpace) -> Finding {
-    let (subject, advice) = (path.display(), ProblemKind::DiskSpace.advice());
+    let (subject, advice) = (path.display(), ProblemKind::DiskSpace.advice().to_string());
     let Some(percent) = space.free.saturating_mul(100).checked_div(space.total) else {
         return Finding::skipped(Check::Disk, subject, "the file system reports no size");
     };

@@ -53,7 +53,7 @@ pub fn check_cluster(view: &ClusterView) -> Vec<Finding> {
             }
         }
     }
-    let advice = ProblemKind::MemberGone.advice_for(&vanished_names(view));
+    let advice = ProblemKind::MemberGone.advice_for(&vanished_names(view)).to_string();
     findings.extend(vanished_members(view).into_iter().map(|what| warning(what, &advice)));
     if dynamic_settings::is_paused(view) {
         let what = "it is paused: no replica takes over if the leader fails".to_owned();

@@ -108,9 +108,9 @@ const FORMATION_COMMANDS: [&str; 4] =
 
 /// Adds `--group` to the commands in an advice, which would otherwise act on the group of the reader's file.
 pub fn with_group_option(group: CitusGroup, advice: &str) -> String {
-    let option = format!("hathi ctl --group {group} ");
-    FORMATION_COMMANDS.iter().fold(advice.replace("hathi ctl ", &option), |text, command| {
-        text.replace(&format!("{option}{command}"), &format!("hathi ctl {command}"))
+    hathi_model::advice::change_commands(advice, |command| {
+        let takes_group = !FORMATION_COMMANDS.iter().any(|it| command.starts_with(it));
+        takes_group.then(|| format!("--group {group} {command}"))
     })
 }
 

@@ -93,7 +93,8 @@ impl ProgressMonitor {
             WaitTarget::Promotion => ProblemKind::Promotion,
             WaitTarget::Wal => ProblemKind::Replication,
         };
-        Some(Problem::with_advice(kind, what, self.advice.as_deref().unwrap_or(kind.advice())))
+        let advice = self.advice.as_ref().map_or_else(|| kind.advice(), Into::into);
+        Some(Problem::with_advice(kind, what, advice))
     }
 
     /// Takes over the positions of an observation. True if one is further than any before.

@@ -4,11 +4,8 @@ use crate::rules::election_votes::Proof;
 use crate::survival::cluster::{Cluster, Standby};
 use crate::survival::election::as_candidate;
 use hathi_dcs::{ClusterView, Lsn, MemberName};
-use hathi_model::advice::best_candidate;
+use hathi_model::advice::{Part, best_candidate};
 use hathi_model::problem::{Problem, ProblemKind};
-
-/// The words in the advice of `election` that are replaced if the view tells more.
-const UNKNOWN: &str = "whether that loses commits cannot be known";
 
 /// Puts what the view tells about lost commits into the advice of the problem `election`.
 pub fn state_loss(problems: &mut [Problem], view: &ClusterView) {
@@ -18,7 +15,7 @@ pub fn state_loss(problems: &mut [Problem], view: &ClusterView) {
     }
     for problem in problems.iter_mut().filter(|it| it.kind == ProblemKind::Election) {
         if let Some(loss) = best_candidate(view).and_then(|name| describe_loss(view, name)) {
-            problem.advice = problem.advice.replace(UNKNOWN, &loss);
+            problem.fill_advice(|part| (*part == Part::UnknownLoss).then(|| loss.clone()));
         }
     }
 }
