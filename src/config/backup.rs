@@ -2,8 +2,8 @@
 //!
 //! Only the file of a node has it, so the right to change the dynamic configuration gives no further way to run a command.
 
-use super::reader::Reader;
-use super::{BaseUnit, Repository};
+use super::Repository;
+use super::reader::{Reader, defaults_of};
 use chrono::{DateTime, Utc};
 use croner::Cron;
 use hathi_dcs::CitusGroup;
@@ -11,9 +11,15 @@ use serde_json::{Map, Value};
 use std::path::PathBuf;
 use std::sync::Arc;
 
-/// The default of `backup.timeout` in seconds. A command that hangs holds up all later backups.
-const DEFAULT_TIMEOUT: u64 = 86_400;
-pub const DEFAULT_RETENTION_DAYS: u64 = 14;
+/// Returns the default of `backup.retention_days`.
+pub fn default_retention_days() -> u64 {
+    defaults_of("backup", retention_days)
+}
+
+fn retention_days(section: &Reader<'_>) -> u64 {
+    // No backup expires by a guess.
+    section.get("retention_days").if_unreadable("10000d").number().unwrap_or(0).unsigned_abs()
+}
 
 /// The section `backup`, which Patroni does not have.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -25,7 +31,7 @@ pub struct BackupSection {
     pub schedule: Schedule,
     /// The command also works on a standby.
     pub from_standby: bool,
-    /// Seconds after which the command is ended, and counts as failed.
+    /// Seconds after which the command is ended, and counts as failed. One that hangs holds up all later backups.
     pub timeout: u64,
 }
 
@@ -91,12 +97,9 @@ pub(super) fn read(
     let [command, schedule, repository, tool, standby, verify] =
         ["command", "schedule", "repository", "tool", "from_standby", "verify_schedule"]
             .map(|key| section.get(key));
-    let from_standby = standby.boolean().unwrap_or(false);
-    let timeout = section.get("timeout").integer(BaseUnit::Seconds, 1);
-    let timeout = timeout.map_or(DEFAULT_TIMEOUT, i64::unsigned_abs);
-    // No backup expires by a guess.
-    let days = section.get("retention_days").if_unreadable("10000d").integer(BaseUnit::Days, 1);
-    let retention_days = days.map_or(DEFAULT_RETENTION_DAYS, i64::unsigned_abs);
+    let from_standby = standby.flag();
+    let timeout = section.get("timeout").number().unwrap_or(0).unsigned_abs();
+    let retention_days = retention_days(&section);
     let times = verify.text().or(Some("0 4 * * 0".into())).filter(|text| text != "never");
     let verify = VerifySettings {
         schedule: read_schedule(&verify, times),

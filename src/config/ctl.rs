@@ -29,7 +29,7 @@ pub struct CtlConfig {
 impl CtlConfig {
     /// Returns the namespace in force.
     pub fn namespace(&self) -> &str {
-        self.given_namespace.as_deref().unwrap_or(stores::DEFAULT_NAMESPACE)
+        self.given_namespace.as_deref().unwrap_or(stores::default_namespace())
     }
 }
 

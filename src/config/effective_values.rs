@@ -4,7 +4,9 @@
 //! The typed settings decide what is in force. This list explains them to people; no code reads it.
 
 use super::document::{Origins, join};
+use super::key_table::Key;
 use super::masking::masked;
+use super::stores::DCS_SECTIONS;
 use super::{
     Local, Origin, Parameters, ServerRole, boolean, effective, emit, keys, new_cluster, parameters,
     python_text,
@@ -14,57 +16,14 @@ use serde_json::{Map, Value, json};
 use std::collections::BTreeMap;
 use std::fmt;
 
-/// The defaults of the keys that the file of a node may contain, as YAML. Parameters have theirs in the settings.
-pub(super) const DEFAULTS: &[(&str, &str)] = &[
-    ("namespace", "service"),
-    ("log.type", "plain"),
-    ("log.level", "INFO"),
-    ("log.max_queue_size", "1000"),
-    ("log.file_size", "25000000"),
-    ("log.file_num", "4"),
-    ("log.deduplicate_heartbeat_logs", "true"),
-    ("restapi.verify_client", "none"),
-    ("restapi.allowlist", "[]"),
-    ("restapi.allowlist_include_members", "false"),
-    ("restapi.server_tokens", "original"),
-    ("restapi.request_queue_size", "5"),
-    ("restapi.handshake_timeout", "2"),
-    ("restapi.request_timeout", "5"),
-    ("restapi.max_connections", "512"),
-    ("restapi.strict_config", "false"),
-    ("restapi.force_config", "false"),
-    ("ctl.insecure", "false"),
-    ("watchdog.mode", "automatic"),
-    ("watchdog.device", "/dev/watchdog"),
-    ("watchdog.safety_margin", "5"),
-    ("watchdog.driver", "default"),
-    ("guard.mode", "required"),
-    ("postgresql.config_base_name", "postgresql"),
-    ("postgresql.database", "postgres"),
-    ("postgresql.pg_hba", "[]"),
-    ("postgresql.pg_ident", "[]"),
-    ("postgresql.pg_ctl_timeout", "60"),
-    ("postgresql.callback_timeout", "0"),
-    ("postgresql.replica_method_timeout", "0"),
-    ("postgresql.script_timeout", "0"),
-    ("postgresql.use_pg_rewind", "false"),
-    ("postgresql.remove_data_directory_on_rewind_failure", "false"),
-    ("postgresql.remove_data_directory_on_diverged_timelines", "false"),
-    ("postgresql.reinitialize_without_wal", "false"),
-    ("postgresql.delta_copy", "auto"),
-    ("postgresql.delta_copy_audit_rate", "500"),
-    ("postgresql.use_unix_socket", "false"),
-    ("postgresql.use_unix_socket_repl", "false"),
-    ("postgresql.create_replica_methods", "[basebackup]"),
-    ("postgresql.basebackup", "[]"),
-    ("postgresql.callbacks", "{}"),
-];
-
-/// Lists the keys of both documents that have a default, each with its default.
+/// Lists the keys of both documents that have a default, each with its default. The sections that a node may do without
+/// are left out, and parameters have their defaults in the settings.
 pub(super) fn defaults() -> impl Iterator<Item = (&'static str, Value)> {
-    let of_node = DEFAULTS
-        .iter()
-        .map(|&(path, text)| (path, super::parse_yaml("", text).unwrap_or_default()));
+    let is_optional =
+        |name: &str| DCS_SECTIONS.contains(&name) || ["backup", "bootstrap"].contains(&name);
+    let of_node =
+        Key::all().filter(move |key| !key.path.split('.').next().is_some_and(is_optional));
+    let of_node = of_node.filter_map(|key| Some((key.path, key.default_value()?)));
     let of_cluster = KEYS.iter().filter_map(|key| Some((*key.names.first()?, (key.default)())));
     of_node.chain(of_cluster).filter(|(_, value)| !value.is_null())
 }

@@ -1,10 +1,10 @@
-//! The `PATRONI_*` variables: their names, the keys that they set, and the types of their values.
+//! Merges the `PATRONI_*` variables into the document. The table of keys has their names and kinds.
 
 use super::document::{Document, value_of};
+use super::key_table::{Key, KeyKind};
 use super::secret_files::secret_of;
 use super::{BaseUnit, ConfigIssue, Origin, integer, yaml};
 use crate::Environment;
-use crate::keys::USER_KEYS;
 use hathi_model::numbers::switch;
 use serde_json::Value;
 
@@ -13,159 +13,10 @@ const PREFIX: &str = "PATRONI_";
 /// The variable with a whole configuration document, which replaces all other sources.
 pub(super) const CONFIGURATION_VARIABLE: &str = "PATRONI_CONFIGURATION";
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum ValueKind {
-    Text,
-    Boolean,
-    Integer,
-    /// A YAML list; the brackets may be left out.
-    List,
-    /// A YAML mapping; the braces may be left out.
-    Map,
-    /// Text if it holds `%(name)`, else a list.
-    Format,
-}
-
-/// The variables without their prefix, the paths that they set, and the types of their values.
-const VARIABLES: &[(&str, &str, ValueKind)] = &[
-    ("NAME", "name", ValueKind::Text),
-    ("NAMESPACE", "namespace", ValueKind::Text),
-    ("SCOPE", "scope", ValueKind::Text),
-    ("SITE", "site", ValueKind::Text),
-    ("THREAD_POOL_SIZE", "thread_pool_size", ValueKind::Integer),
-    ("THREAD_STACK_SIZE", "thread_stack_size", ValueKind::Text),
-    ("LOGLEVEL", "log.level", ValueKind::Text),
-    ("LOGFORMAT", "log.format", ValueKind::Format),
-    ("LOG_DATEFMT", "log.dateformat", ValueKind::Text),
-    ("LOG_TYPE", "log.type", ValueKind::Text),
-    ("LOG_LEVEL", "log.level", ValueKind::Text),
-    ("LOG_TRACEBACK_LEVEL", "log.traceback_level", ValueKind::Text),
-    ("LOG_FORMAT", "log.format", ValueKind::Format),
-    ("LOG_DATEFORMAT", "log.dateformat", ValueKind::Text),
-    ("LOG_DIR", "log.dir", ValueKind::Text),
-    ("LOG_STATIC_FIELDS", "log.static_fields", ValueKind::Map),
-    ("LOG_LOGGERS", "log.loggers", ValueKind::Map),
-    ("LOG_MAX_QUEUE_SIZE", "log.max_queue_size", ValueKind::Integer),
-    ("LOG_FILE_SIZE", "log.file_size", ValueKind::Integer),
-    ("LOG_FILE_NUM", "log.file_num", ValueKind::Integer),
-    ("LOG_MODE", "log.mode", ValueKind::Integer),
-    ("LOG_DEDUPLICATE_HEARTBEAT_LOGS", "log.deduplicate_heartbeat_logs", ValueKind::Boolean),
-    ("RESTAPI_LISTEN", "restapi.listen", ValueKind::Text),
-    ("RESTAPI_CONNECT_ADDRESS", "restapi.connect_address", ValueKind::Text),
-    ("RESTAPI_CERTFILE", "restapi.certfile", ValueKind::Text),
-    ("RESTAPI_KEYFILE", "restapi.keyfile", ValueKind::Text),
-    ("RESTAPI_KEYFILE_PASSWORD", "restapi.keyfile_password", ValueKind::Text),
-    ("RESTAPI_CAFILE", "restapi.cafile", ValueKind::Text),
-    ("RESTAPI_CIPHERS", "restapi.ciphers", ValueKind::Text),
-    ("RESTAPI_VERIFY_CLIENT", "restapi.verify_client", ValueKind::Text),
-    ("RESTAPI_SERVER_TOKENS", "restapi.server_tokens", ValueKind::Text),
-    ("RESTAPI_ALLOWLIST", "restapi.allowlist", ValueKind::List),
-    ("RESTAPI_ALLOWLIST_INCLUDE_MEMBERS", "restapi.allowlist_include_members", ValueKind::Boolean),
-    ("RESTAPI_HTTP_EXTRA_HEADERS", "restapi.http_extra_headers", ValueKind::Map),
-    ("RESTAPI_HTTPS_EXTRA_HEADERS", "restapi.https_extra_headers", ValueKind::Map),
-    ("RESTAPI_REQUEST_QUEUE_SIZE", "restapi.request_queue_size", ValueKind::Integer),
-    ("RESTAPI_THREAD_POOL_SIZE", "restapi.thread_pool_size", ValueKind::Integer),
-    ("RESTAPI_USERNAME", "restapi.authentication.username", ValueKind::Text),
-    ("RESTAPI_PASSWORD", "restapi.authentication.password", ValueKind::Text),
-    ("CTL_CACERT", "ctl.cacert", ValueKind::Text),
-    ("CTL_CERTFILE", "ctl.certfile", ValueKind::Text),
-    ("CTL_KEYFILE", "ctl.keyfile", ValueKind::Text),
-    ("CTL_KEYFILE_PASSWORD", "ctl.keyfile_password", ValueKind::Text),
-    ("CTL_INSECURE", "ctl.insecure", ValueKind::Boolean),
-    ("CTL_USERNAME", "ctl.authentication.username", ValueKind::Text),
-    ("CTL_PASSWORD", "ctl.authentication.password", ValueKind::Text),
-    ("POSTGRESQL_LISTEN", "postgresql.listen", ValueKind::Text),
-    ("POSTGRESQL_CONNECT_ADDRESS", "postgresql.connect_address", ValueKind::Text),
-    ("POSTGRESQL_PROXY_ADDRESS", "postgresql.proxy_address", ValueKind::Text),
-    ("POSTGRESQL_CONFIG_DIR", "postgresql.config_dir", ValueKind::Text),
-    ("POSTGRESQL_DATA_DIR", "postgresql.data_dir", ValueKind::Text),
-    ("POSTGRESQL_PGPASS", "postgresql.pgpass", ValueKind::Text),
-    ("POSTGRESQL_BIN_DIR", "postgresql.bin_dir", ValueKind::Text),
-    ("POSTGRESQL_BIN_PG_CTL", "postgresql.bin_name.pg_ctl", ValueKind::Text),
-    ("POSTGRESQL_BIN_INITDB", "postgresql.bin_name.initdb", ValueKind::Text),
-    ("POSTGRESQL_BIN_PG_CONTROLDATA", "postgresql.bin_name.pg_controldata", ValueKind::Text),
-    ("POSTGRESQL_BIN_PG_BASEBACKUP", "postgresql.bin_name.pg_basebackup", ValueKind::Text),
-    ("POSTGRESQL_BIN_POSTGRES", "postgresql.bin_name.postgres", ValueKind::Text),
-    ("POSTGRESQL_BIN_IS_READY", "postgresql.bin_name.pg_isready", ValueKind::Text),
-    ("POSTGRESQL_BIN_PG_ISREADY", "postgresql.bin_name.pg_isready", ValueKind::Text),
-    ("POSTGRESQL_BIN_PG_REWIND", "postgresql.bin_name.pg_rewind", ValueKind::Text),
-    ("RAFT_DATA_DIR", "raft.data_dir", ValueKind::Text),
-    ("RAFT_SELF_ADDR", "raft.self_addr", ValueKind::Text),
-    ("RAFT_BIND_ADDR", "raft.bind_addr", ValueKind::Text),
-    ("RAFT_PASSWORD", "raft.password", ValueKind::Text),
-    ("RAFT_PARTNER_ADDRS", "raft.partner_addrs", ValueKind::List),
-    ("CITUS_GROUP", "citus.group", ValueKind::Integer),
-    ("CITUS_DATABASE", "citus.database", ValueKind::Text),
-    ("CONSUL_SCHEME", "consul.scheme", ValueKind::Text),
-    ("REDIS_DB", "redis.db", ValueKind::Integer),
-    ("REDIS_REPLICAS", "redis.replicas", ValueKind::Integer),
-    ("REDIS_SENTINELS", "redis.sentinels", ValueKind::List),
-    ("REDIS_SENTINEL_MASTER", "redis.sentinel_master", ValueKind::Text),
-    ("RETRIABLE_HTTP_CODES", "kubernetes.retriable_http_codes", ValueKind::List),
-    ("WATCHDOG_MODE", "watchdog.mode", ValueKind::Text),
-    ("WATCHDOG_DEVICE", "watchdog.device", ValueKind::Text),
-    ("WATCHDOG_SAFETY_MARGIN", "watchdog.safety_margin", ValueKind::Integer),
-    ("GUARD_MODE", "guard.mode", ValueKind::Text),
-    ("TAGS_NOFAILOVER", "tags.nofailover", ValueKind::Boolean),
-    ("TAGS_FAILOVER_PRIORITY", "tags.failover_priority", ValueKind::Integer),
-    ("TAGS_NOSYNC", "tags.nosync", ValueKind::Boolean),
-    ("TAGS_SYNC_PRIORITY", "tags.sync_priority", ValueKind::Integer),
-    ("TAGS_CLONEFROM", "tags.clonefrom", ValueKind::Boolean),
-    ("TAGS_NOLOADBALANCE", "tags.noloadbalance", ValueKind::Boolean),
-    ("TAGS_NOSTREAM", "tags.nostream", ValueKind::Boolean),
-    ("TAGS_REPLICATEFROM", "tags.replicatefrom", ValueKind::Text),
-];
-
-/// The three database users, their options, and the keys that exist in every section, with their
-/// types.
-const DATABASE_USERS: [&str; 3] = ["SUPERUSER", "REPLICATION", "REWIND"];
-const SECTION_KEYS: &[(&str, ValueKind)] = &[
-    ("HOST", ValueKind::Text),
-    ("HOSTS", ValueKind::List),
-    ("PORT", ValueKind::Integer),
-    ("USE_PROXIES", ValueKind::Boolean),
-    ("PROTOCOL", ValueKind::Text),
-    ("SRV", ValueKind::Text),
-    ("SRV_SUFFIX", ValueKind::Text),
-    ("URL", ValueKind::Text),
-    ("PROXY", ValueKind::Text),
-    ("CACERT", ValueKind::Text),
-    ("CERT", ValueKind::Text),
-    ("KEY", ValueKind::Text),
-    ("VERIFY", ValueKind::Boolean),
-    ("TOKEN", ValueKind::Text),
-    ("CHECKS", ValueKind::List),
-    ("DC", ValueKind::Text),
-    ("CONSISTENCY", ValueKind::Text),
-    ("REGISTER_SERVICE", ValueKind::Boolean),
-    ("SERVICE_CHECK_INTERVAL", ValueKind::Text),
-    ("SERVICE_CHECK_TLS_SERVER_NAME", ValueKind::Text),
-    ("SERVICE_TAGS", ValueKind::List),
-    ("NAMESPACE", ValueKind::Text),
-    ("CONTEXT", ValueKind::Text),
-    ("USE_ENDPOINTS", ValueKind::Boolean),
-    ("SCOPE_LABEL", ValueKind::Text),
-    ("ROLE_LABEL", ValueKind::Text),
-    ("POD_IP", ValueKind::Text),
-    ("PORTS", ValueKind::List),
-    ("LABELS", ValueKind::Map),
-    ("BOOTSTRAP_LABELS", ValueKind::Map),
-    ("BYPASS_API_SERVICE", ValueKind::Boolean),
-    ("RETRIABLE_HTTP_CODES", ValueKind::List),
-    ("KEY_PASSWORD", ValueKind::Text),
-    ("USE_SSL", ValueKind::Boolean),
-    ("SET_ACLS", ValueKind::Map),
-    ("AUTH_DATA", ValueKind::Map),
-    ("LEADER_LABEL_VALUE", ValueKind::Text),
-    ("FOLLOWER_LABEL_VALUE", ValueKind::Text),
-    ("STANDBY_LEADER_LABEL_VALUE", ValueKind::Text),
-    ("TMP_ROLE_LABEL", ValueKind::Text),
-];
-
 /// Merges the variables over the document.
 pub(super) fn apply(document: &mut Document, environment: &Environment) -> Vec<ConfigIssue> {
     let mut warnings = Vec::new();
-    let mut later = Vec::new();
+    let mut logins = Vec::new();
     for (name, text) in environment {
         let Some(short) = name.strip_prefix(PREFIX).filter(|_| name != CONFIGURATION_VARIABLE)
         else {
@@ -174,51 +25,31 @@ pub(super) fn apply(document: &mut Document, environment: &Environment) -> Vec<C
         if text.is_empty() {
             continue;
         }
-        let Some((path, read)) = target(short) else {
-            if !is_store_login(short) {
-                let text = "is not a variable this version reads; ignored".to_owned();
-                warnings.push(ConfigIssue::warning(
-                    Some(Origin::Environment(name.clone())),
-                    "",
-                    text,
-                ));
-            } else {
-                later.push((name, short, text));
-            }
+        let origin = Origin::Environment(name.clone());
+        let Some((path, kind)) = target(short) else {
+            let text = "is not a variable this version reads; ignored";
+            warnings.push(ConfigIssue::warning(Some(origin), "", text));
             continue;
         };
-        // The newer names of four variables take precedence over the older ones.
-        let newer = match short {
-            "LOGLEVEL" => "PATRONI_LOG_LEVEL",
-            "LOGFORMAT" => "PATRONI_LOG_FORMAT",
-            "LOG_DATEFMT" => "PATRONI_LOG_DATEFORMAT",
-            "POSTGRESQL_BIN_IS_READY" => "PATRONI_POSTGRESQL_BIN_PG_ISREADY",
-            _ => "",
-        };
-        if environment.get(newer).is_some_and(|text| !text.is_empty()) {
+        if has_newer_variable(short, environment) {
             continue;
         }
-        match value(text, read) {
-            Some(value) => document.set(&path, value, Origin::Environment(name.clone())),
-            None => {
-                let origin = Origin::Environment(name.clone());
+        match value(text, kind) {
+            Ok(value) if kind == KeyKind::Login => logins.push((path, value, origin)),
+            Ok(value) => document.set(&path, value, origin),
+            Err(expected) => {
                 // Without its list, the API would admit more.
                 if path == "restapi.allowlist" {
                     document.set(&path, text.as_str().into(), origin.clone());
                 }
-                let text = format!("cannot be read as {}", expected_value_text(read));
+                let text = format!("cannot be read as {expected}");
                 warnings.push(ConfigIssue::refusal(Some(origin), &path, text));
             }
         }
     }
-    // A password alone does not create a section, which would select another store.
-    for (name, short, text) in later {
-        let (section, key) = short.split_once('_').unwrap_or_default();
-        let section = section.to_lowercase();
-        if document.values.contains_key(&section) {
-            let path = format!("{section}.{}", key.to_lowercase());
-            let origin = Origin::Environment(name.clone());
-            document.set(&path, Value::String(text.clone()), origin);
+    for (path, value, origin) in logins {
+        if path.split_once('.').is_some_and(|(section, _)| document.values.contains_key(section)) {
+            document.set(&path, value, origin);
         }
     }
     warnings
@@ -245,68 +76,62 @@ pub(super) fn apply_consul_variables(document: &mut Document, environment: &Envi
     });
 }
 
-fn is_store_login(short: &str) -> bool {
-    let names = [
-        "ETCD_USERNAME",
-        "ETCD_PASSWORD",
-        "ETCD3_USERNAME",
-        "ETCD3_PASSWORD",
-        "REDIS_USERNAME",
-        "REDIS_PASSWORD",
-        "REDIS_SENTINEL_USERNAME",
-        "REDIS_SENTINEL_PASSWORD",
-    ];
-    names.contains(&short)
+fn key_of(variable: &str) -> Option<&'static Key> {
+    Key::all().find(|key| key.variables.contains(&variable))
 }
 
-fn target(short: &str) -> Option<(String, ValueKind)> {
+/// True if this is an older name, and a newer one is set too.
+fn has_newer_variable(short: &str, environment: &Environment) -> bool {
+    let names = key_of(short).into_iter().flat_map(|key| key.variables);
+    let mut newer = names.take_while(|name| **name != short);
+    newer.any(|name| environment.get(&format!("{PREFIX}{name}")).is_some_and(|it| !it.is_empty()))
+}
+
+/// Returns the path that a variable sets, and the kind of its value. `short` is the name without the prefix.
+fn target(short: &str) -> Option<(String, KeyKind)> {
     // A file that holds the secret: `PATRONI_SUPERUSER_PASSWORD_FILE`.
-    if let Some((path, _)) = short.strip_suffix("_FILE").and_then(target) {
+    if let Some((path, kind)) = short.strip_suffix("_FILE").and_then(target) {
         let path = format!("{path}_file");
-        let key = path.rsplit('.').next().unwrap_or_default();
-        return secret_of(key).is_some().then_some((path, ValueKind::Text));
+        let is_secret = path.rsplit('.').next().and_then(secret_of).is_some();
+        return (is_secret && kind != KeyKind::Login).then_some((path, KeyKind::Text));
     }
-    if let Some((_, path, read)) = VARIABLES.iter().find(|(name, _, _)| *name == short) {
-        return Some(((*path).to_owned(), *read));
+    if let Some(key) = key_of(short) {
+        return Some((key.path.to_owned(), key.kind));
     }
-    let (section, key) = short.split_once('_')?;
-    let is_user_key = USER_KEYS.split_whitespace().any(|known| known.to_uppercase() == key);
-    if DATABASE_USERS.contains(&section) && is_user_key {
-        let (user, key) = (section.to_lowercase(), key.to_lowercase());
-        return Some((format!("postgresql.authentication.{user}.{key}"), ValueKind::Text));
+    let (section, name) = short.split_once('_').filter(|(section, _)| !section.is_empty())?;
+    let path = format!("{}.{}", section.to_lowercase(), name.to_lowercase());
+    if ["SUPERUSER", "REPLICATION", "REWIND"].contains(&section)
+        && let Some(key) = key_of(&format!("<USER>_{name}"))
+    {
+        return Some((format!("postgresql.authentication.{path}"), key.kind));
     }
-    let (_, read) = SECTION_KEYS.iter().find(|(name, _)| *name == key)?;
-    let path = format!("{}.{}", section.to_lowercase(), key.to_lowercase());
-    (!section.is_empty()).then_some((path, *read))
+    Some((path, key_of(&format!("<SECTION>_{name}"))?.kind))
 }
 
-fn value(text: &str, read: ValueKind) -> Option<Value> {
-    let as_text = || Value::String(text.to_owned());
-    match read {
-        ValueKind::Text => Some(as_text()),
-        ValueKind::Boolean => switch(&as_text()).map(Value::Bool),
-        ValueKind::Integer => integer(&as_text(), BaseUnit::None).map(Value::from),
-        ValueKind::Format if text.contains("%(") => Some(as_text()),
-        ValueKind::Format | ValueKind::List => {
+/// Reads the text of a variable. The error is what was expected.
+fn value(text: &str, kind: KeyKind) -> Result<Value, &'static str> {
+    let as_text = Value::from(text);
+    let parse = |text: &str| yaml::parse(text).ok().map(|node| value_of(&node));
+    match kind {
+        KeyKind::Text | KeyKind::Login => Ok(as_text),
+        KeyKind::Flag | KeyKind::Switch => {
+            switch(&as_text).map(Value::Bool).ok_or("a boolean (on or off)")
+        }
+        KeyKind::Number(..) | KeyKind::Port => {
+            let number = integer(&as_text, BaseUnit::None);
+            number.map(Value::from).ok_or("a whole number without a unit")
+        }
+        KeyKind::Format if text.contains("%(") => Ok(as_text),
+        KeyKind::Format | KeyKind::List | KeyKind::Options => {
             let bare = !text.trim_start().starts_with('-') && !text.contains('[');
-            let text = if bare { format!("[{text}]") } else { text.to_owned() };
-            yaml::parse(&text).ok().map(|node| value_of(&node)).filter(Value::is_array)
+            let list = if bare { parse(&format!("[{text}]")) } else { parse(text) };
+            list.filter(Value::is_array).ok_or("a YAML list")
         }
-        ValueKind::Map => {
+        KeyKind::Mapping | KeyKind::User => {
             let bare = !text.trim_start().starts_with('{');
-            let text = if bare { format!("{{{text}}}") } else { text.to_owned() };
-            yaml::parse(&text).ok().map(|node| value_of(&node)).filter(Value::is_object)
+            let map = if bare { parse(&format!("{{{text}}}")) } else { parse(text) };
+            map.filter(Value::is_object).ok_or("a YAML mapping")
         }
-    }
-}
-
-fn expected_value_text(read: ValueKind) -> &'static str {
-    match read {
-        ValueKind::Text => "text",
-        ValueKind::Boolean => "a boolean (on or off)",
-        ValueKind::Integer => "a whole number without a unit",
-        ValueKind::List | ValueKind::Format => "a YAML list",
-        ValueKind::Map => "a YAML mapping",
     }
 }
 

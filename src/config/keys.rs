@@ -1,87 +1,11 @@
 //! The known keys, and the warnings for unknown ones.
 
 use super::document::join;
+use super::key_table::{Key, KeyKind, LOCAL_KEYS, Place};
 use super::python_text;
 use super::reader::IssueCollector;
 use hathi_model::cluster_settings;
 use serde_json::{Map, Value};
-
-/// The keys of the local file, as dotted paths; `*` is any name, `**` is anything below.
-const LOCAL_KEYS: &str = "
-name scope namespace site floating_address thread_pool_size thread_stack_size
-etcd.namespace etcd3.namespace consul.namespace zookeeper.namespace raft.namespace
-log.type log.level log.traceback_level log.format log.dateformat log.static_fields.**
-log.max_queue_size log.dir log.file_size log.file_num log.mode log.loggers.**
-log.deduplicate_heartbeat_logs
-restapi.listen restapi.connect_address restapi.authentication.username
-restapi.authentication.previous_password
-restapi.authentication.password restapi.certfile restapi.keyfile restapi.keyfile_password
-restapi.cafile restapi.ciphers restapi.verify_client restapi.allowlist
-restapi.allowlist_include_members restapi.http_extra_headers.** restapi.https_extra_headers.**
-restapi.request_queue_size restapi.thread_pool_size restapi.server_tokens
-restapi.handshake_timeout restapi.request_timeout restapi.max_connections
-restapi.strict_config restapi.force_config restapi.unix_socket restapi.auth
-ctl.authentication.username ctl.authentication.password ctl.insecure ctl.cacert ctl.certfile
-ctl.keyfile ctl.keyfile_password ctl.auth
-bootstrap.dcs.** bootstrap.method bootstrap.initdb.** bootstrap.post_bootstrap bootstrap.post_init
-bootstrap.pg_hba bootstrap.permit_file bootstrap.users.**
-citus.group citus.database
-watchdog.mode watchdog.device watchdog.safety_margin watchdog.driver
-guard.mode
-backup.command backup.schedule backup.from_standby backup.timeout backup.repository backup.tool
-backup.retention_days backup.verify_schedule backup.verify_directory backup.verify_query backup.verify_database
-tags.**
-postgresql.listen postgresql.connect_address postgresql.proxy_address postgresql.data_dir
-postgresql.config_dir postgresql.config_base_name postgresql.bin_dir postgresql.pgpass
-postgresql.name
-postgresql.authentication.superuser.USER postgresql.authentication.replication.USER
-postgresql.authentication.rewind.USER
-postgresql.superuser.USER postgresql.replication.USER postgresql.pg_rewind.USER
-etcd.host etcd.hosts etcd.port etcd.url etcd.proxy etcd.srv etcd.srv_suffix
-etcd.discovery_srv etcd.srv_domain etcd.ca_cert
-etcd.use_proxies etcd.protocol etcd.username etcd.password etcd.cacert etcd.cert etcd.key
-etcd3.host etcd3.hosts etcd3.port etcd3.url etcd3.proxy etcd3.srv etcd3.srv_suffix
-etcd3.discovery_srv etcd3.srv_domain etcd3.ca_cert
-etcd3.use_proxies etcd3.protocol etcd3.username etcd3.password etcd3.cacert etcd3.cert etcd3.key
-raft.self_addr raft.bind_addr raft.partner_addrs raft.data_dir raft.password
-raft.initial_cluster_state raft.previous_password raft.cacert raft.cert raft.key
-raft.min_timeout raft.max_timeout raft.connection_timeout raft.append_entries_period
-consul.host consul.hosts consul.port consul.url consul.scheme consul.token consul.dc
-consul.consistency consul.checks consul.verify consul.cacert consul.cert consul.key
-consul.register_service consul.service_tags consul.service_check_interval
-consul.service_check_tls_server_name consul.ca_cert
-redis.host redis.hosts redis.port redis.username redis.password redis.db redis.replicas
-redis.use_ssl redis.cacert redis.cert redis.key redis.sentinel.**
-redis.sentinels redis.sentinel_master redis.sentinel_username redis.sentinel_password
-zookeeper.hosts zookeeper.use_ssl zookeeper.verify zookeeper.cacert zookeeper.cert zookeeper.key
-zookeeper.key_password zookeeper.set_acls.** zookeeper.auth_data.** zookeeper.exhibitor.**
-kubernetes.namespace kubernetes.labels.** kubernetes.scope_label kubernetes.role_label
-kubernetes.leader_label_value kubernetes.follower_label_value kubernetes.standby_leader_label_value
-kubernetes.tmp_role_label kubernetes.bootstrap_labels.** kubernetes.use_endpoints kubernetes.pod_ip
-kubernetes.ports kubernetes.bypass_api_service kubernetes.retriable_http_codes kubernetes.cacert
-kubernetes.context
-exhibitor.**
-";
-
-/// The keys of `postgresql` that the dynamic document may contain too.
-const POSTGRESQL_KEYS: &str = "
-postgresql.bin_name.** postgresql.database postgresql.use_unix_socket
-postgresql.use_unix_socket_repl postgresql.krbsrvname postgresql.parameters.** postgresql.pg_hba
-postgresql.parameters_primary.** postgresql.parameters_replica.** postgresql.parameters_standby_leader.**
-postgresql.pg_hba_members postgresql.pg_hba_primary postgresql.pg_hba_replica postgresql.pg_hba_standby_leader
-postgresql.pg_ident_primary postgresql.pg_ident_replica postgresql.pg_ident_standby_leader
-postgresql.pg_ident postgresql.custom_conf postgresql.recovery_conf.** postgresql.pg_ctl_timeout
-postgresql.script_timeout postgresql.callback_timeout postgresql.replica_method_timeout postgresql.reinitialize_without_wal
-postgresql.delta_copy postgresql.delta_copy_audit_rate
-postgresql.use_pg_rewind postgresql.remove_data_directory_on_rewind_failure
-postgresql.remove_data_directory_on_diverged_timelines postgresql.create_replica_methods.**
-postgresql.create_replica_method.** postgresql.basebackup.** postgresql.rewind.** postgresql.callbacks.on_start
-postgresql.callbacks.on_stop postgresql.callbacks.on_restart postgresql.callbacks.on_reload
-postgresql.callbacks.on_role_change postgresql.pre_promote postgresql.before_stop
-";
-
-pub(super) const USER_KEYS: &str = "username password sslmode sslcert sslkey sslpassword sslrootcert sslcrl \
-                    sslcrldir gssencmode channel_binding sslnegotiation";
 
 /// A key that Patroni's files contain and that changes nothing here.
 pub(super) struct IneffectiveKey {
@@ -115,28 +39,28 @@ pub(super) const INEFFECTIVE: [IneffectiveKey; 4] = [
     },
 ];
 
-/// The keys of one document.
+/// The keys of one document, each split at its dots; `**` is anything below.
 pub(super) struct KnownKeys {
     here: Vec<Vec<&'static str>>,
     elsewhere: Vec<Vec<&'static str>>,
     misplaced: &'static str,
 }
 
-fn paths(tables: &[&'static str]) -> Vec<Vec<&'static str>> {
-    let words = tables.iter().flat_map(|table| table.split_whitespace());
-    let mut paths = Vec::new();
-    for word in words {
-        let parts: Vec<&str> = word.split('.').collect();
-        match parts.split_last() {
-            Some((&"USER", parents)) => paths.extend(
-                USER_KEYS
-                    .split_whitespace()
-                    .map(|key| parents.iter().copied().chain([key]).collect()),
-            ),
-            _ => paths.push(parts),
+/// The keys of a node's file that have this place.
+fn node_paths(place: Place) -> Vec<Vec<&'static str>> {
+    let of_user = || Key::all().filter_map(|key| key.path.strip_prefix("USER."));
+    let rows = LOCAL_KEYS.iter().filter(|row| row.place == place && row.book.is_some());
+    let mut all = Vec::new();
+    for key in rows.flat_map(|row| row.keys).filter(|key| !key.path.starts_with("USER.")) {
+        let with =
+            |below: Option<&'static str>| key.path.split('.').chain(below).collect::<Vec<_>>();
+        match key.kind {
+            KeyKind::User => all.extend(of_user().map(Some).map(with)),
+            KeyKind::Mapping | KeyKind::Options => all.push(with(Some("**"))),
+            _ => all.push(with(None)),
         }
     }
-    paths
+    all
 }
 
 /// The keys that only the dynamic document may contain. A mapping may have any entries.
@@ -154,7 +78,7 @@ fn cluster_paths() -> Vec<Vec<&'static str>> {
 /// The known keys of files and environment.
 pub(super) fn local() -> KnownKeys {
     KnownKeys {
-        here: paths(&[LOCAL_KEYS, POSTGRESQL_KEYS]),
+        here: [node_paths(Place::Local), node_paths(Place::Both)].concat(),
         elsewhere: cluster_paths(),
         misplaced: "belongs to the dynamic configuration: put it under bootstrap.dcs for a new \
                     cluster, or PATCH /config for a running one; ignored here",
@@ -164,17 +88,17 @@ pub(super) fn local() -> KnownKeys {
 /// The known keys of `/config` and `bootstrap.dcs`.
 pub(super) fn dynamic() -> KnownKeys {
     KnownKeys {
-        here: [cluster_paths(), paths(&[POSTGRESQL_KEYS])].concat(),
-        elsewhere: paths(&[LOCAL_KEYS]),
+        here: [cluster_paths(), node_paths(Place::Both)].concat(),
+        elsewhere: node_paths(Place::Local),
         misplaced: "belongs in the local file of each node; ignored here",
     }
 }
 
 /// The known keys of another program's file: its own, and whole sections of the local file.
 pub(super) fn of_program(own: &'static str, sections: &[&str]) -> KnownKeys {
-    let mut here = paths(&[LOCAL_KEYS]);
+    let mut here = node_paths(Place::Local);
     here.retain(|path| path.len() > 1 && sections.contains(&path[0]));
-    here.extend(paths(&[own]));
+    here.extend(own.split_whitespace().map(|path| path.split('.').collect::<Vec<_>>()));
     KnownKeys { here, elsewhere: Vec::new(), misplaced: "" }
 }
 

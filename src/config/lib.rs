@@ -37,6 +37,7 @@ mod emit;
 mod environment;
 mod error;
 mod floating_address;
+mod key_table;
 mod keys;
 #[cfg(test)]
 mod keys_test;
@@ -63,7 +64,7 @@ mod yaml;
 mod yaml_traps;
 
 pub use backup::{
-    BackupMethod, BackupSection, DEFAULT_RETENTION_DAYS, Schedule, VerifySettings, with_repository,
+    BackupMethod, BackupSection, Schedule, VerifySettings, default_retention_days, with_repository,
 };
 pub use certificates::{
     CertificateFile, certificate_files, is_expiring, is_short_lived, node_certificate_files,

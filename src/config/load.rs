@@ -174,9 +174,9 @@ pub fn load_witness(
     Ok((witness, warnings))
 }
 
-/// Loads the file of a program that is no member, such as the router. `own_keys`: its keys as `keys` lists them;
-/// `sections`: sections that it has in common with the file of a node. The `PATRONI_*` variables belong to a node and
-/// are not read.
+/// Loads the file of a program that is no member, such as the router. `own_keys`: its dotted paths, with `**` for any
+/// keys below; `sections`: sections that it has in common with the file of a node. The `PATRONI_*` variables belong to
+/// a node and are not read.
 ///
 /// # Errors
 /// As for [`load`].

@@ -161,39 +161,6 @@ pub struct RestConfig {
     pub floating_address: Option<IpAddr>,
 }
 
-impl RestConfig {
-    /// Returns the section with this address, and the defaults for everything else.
-    pub fn on(listen: Listen) -> Self {
-        let host = listen.hosts.first().cloned().unwrap_or_default();
-        Self {
-            connect_address: Address { host, port: listen.port },
-            listen,
-            authentication: None,
-            previous_password: None,
-            certfile: None,
-            keyfile: None,
-            keyfile_password: None,
-            cafile: None,
-            ciphers: None,
-            verify_client: VerifyClient::None,
-            allowlist: Vec::new(),
-            allowlist_include_members: false,
-            http_extra_headers: Vec::new(),
-            https_extra_headers: Vec::new(),
-            server_tokens: ServerTokens::Original,
-            request_queue_size: 5,
-            handshake_timeout: Duration::from_secs(2),
-            request_timeout: Duration::from_secs(5),
-            max_connections: 512,
-            certificate_check: Duration::from_secs(10),
-            strict_config: false,
-            force_config: false,
-            unix_socket: None,
-            floating_address: None,
-        }
-    }
-}
-
 /// The requests for which a client needs a certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub enum VerifyClient {
@@ -320,14 +287,6 @@ pub struct WatchdogSection {
     pub driver: WatchdogDriver,
 }
 
-impl Default for WatchdogSection {
-    fn default() -> Self {
-        let device = PathBuf::from("/dev/watchdog");
-        let driver = WatchdogDriver::Linux;
-        Self { mode: WatchdogMode::Automatic, device, safety_margin: 5, driver }
-    }
-}
-
 /// The section `guard`, which Patroni does not have: the process that stops PostgreSQL when the
 /// agent cannot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
@@ -388,26 +347,6 @@ pub struct LogSection {
     pub max_queue_size: usize,
     /// False: each cycle logs its status line, also if it is that of the cycle before.
     pub deduplicate_heartbeat_logs: bool,
-}
-
-impl Default for LogSection {
-    fn default() -> Self {
-        Self {
-            kind: LogType::Plain,
-            format: "%(asctime)s %(levelname)s: %(message)s".to_owned(),
-            fields: Vec::new(),
-            dateformat: None,
-            level: tracing::Level::INFO,
-            dir: None,
-            file_size: 25_000_000,
-            file_num: 4,
-            mode: None,
-            loggers: Vec::new(),
-            static_fields: Map::new(),
-            max_queue_size: 1000,
-            deduplicate_heartbeat_logs: true,
-        }
-    }
 }
 
 /// The format of the log lines.

@@ -53,10 +53,7 @@ pub(super) fn local(section: &Reader<'_>, environment: &Environment) -> Option<P
         connect_address: connect_address?,
         proxy_address,
         config_dir: section.get("config_dir").file().map_or_else(|| data_dir.clone(), absolute),
-        config_base_name: section
-            .get("config_base_name")
-            .text()
-            .unwrap_or_else(|| "postgresql".to_owned()),
+        config_base_name: section.get("config_base_name").string(),
         bin_dir: section.get("bin_dir").file(),
         pgpass: section.get("pgpass").file().map(absolute).unwrap_or_else(|| match home {
             Some(home) => home.join("pgpass"),
@@ -233,10 +230,10 @@ pub(super) fn read_merged_section(dynamic: &Reader<'_>, local: &Reader<'_>) -> P
         pg_ident: pick("pg_ident").lines(),
         by_role: ServerRole::ALL.into_iter().filter_map(of_role).collect(),
         custom_conf: pick("custom_conf").text(),
-        pg_ctl_timeout: pick("pg_ctl_timeout").seconds(60),
-        callback_timeout: pick("callback_timeout").seconds(0),
-        replica_method_timeout: pick("replica_method_timeout").seconds(0),
-        script_timeout: pick("script_timeout").seconds(0),
+        pg_ctl_timeout: pick("pg_ctl_timeout").count(),
+        callback_timeout: pick("callback_timeout").count(),
+        replica_method_timeout: pick("replica_method_timeout").count(),
+        script_timeout: pick("script_timeout").count(),
         use_pg_rewind,
         remove_data_directory_on_rewind_failure: pick("remove_data_directory_on_rewind_failure")
             .flag(),
@@ -245,12 +242,12 @@ pub(super) fn read_merged_section(dynamic: &Reader<'_>, local: &Reader<'_>) -> P
         )
         .flag(),
         reinitialize_without_wal: pick("reinitialize_without_wal").flag(),
-        delta_copy: pick("delta_copy").word(&delta_copy_modes).unwrap_or_default(),
-        delta_copy_audit_rate: pick("delta_copy_audit_rate").integer_u32(500),
-        use_unix_socket: pick("use_unix_socket").switch(),
-        use_unix_socket_repl: pick("use_unix_socket_repl").switch(),
+        delta_copy: pick("delta_copy").choice(&delta_copy_modes),
+        delta_copy_audit_rate: pick("delta_copy_audit_rate").count(),
+        use_unix_socket: pick("use_unix_socket").flag(),
+        use_unix_socket_repl: pick("use_unix_socket_repl").flag(),
         krbsrvname: pick("krbsrvname").text(),
-        database: pick("database").text().unwrap_or_else(|| "postgres".to_owned()),
+        database: pick("database").string(),
         bin_name: bin_name.iter().filter_map(|(k, v)| Some((k.clone(), v.text()?))).collect(),
         create_replica_methods,
         replica_methods,

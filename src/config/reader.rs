@@ -1,6 +1,7 @@
 //! Walks a document and collects, with its path and origin, everything that is wrong with it.
 
 use super::document::Origins;
+use super::key_table::{Key, KeyKind};
 use super::{Address, BaseUnit, ConfigError, ConfigIssue, Listen, Secret};
 use hathi_dcs::is_truthy;
 use hathi_model::entry::{Entry, IssueSink, kind, value_text};
@@ -101,7 +102,15 @@ impl IssueSink for IssueCollector<'_> {
     }
 }
 
-/// An [`Entry`], with the conversions that the file of a node needs.
+/// Returns what `read` makes of a section that is absent.
+pub(super) fn defaults_of<T>(section: &str, read: impl FnOnce(&Reader<'_>) -> T) -> T {
+    let origins = Origins::default();
+    let findings = IssueCollector::new(&origins);
+    read(&Reader::root(&findings, &Value::Null).get(section))
+}
+
+/// An [`Entry`], with the conversions that the file of a node needs. Those that return a default, or that depend on the
+/// kind of the key, take both from the row of this path in the table of keys.
 #[derive(Clone)]
 pub struct Reader<'a> {
     findings: &'a IssueCollector<'a>,
@@ -296,8 +305,52 @@ impl<'a> Reader<'a> {
         }
     }
 
+    /// Lets an unreadable value count as `safe`, for a key whose default protects less.
+    pub fn if_unreadable(&self, safe: &'static str) -> Self {
+        Self { findings: self.findings, entry: self.entry.if_unreadable(safe) }
+    }
+
+    fn key_kind(&self) -> Option<KeyKind> {
+        Key::at(self.path()).map(|key| key.kind)
+    }
+
+    /// Converts the default of this key.
+    pub(super) fn default_as<T>(&self, convert: impl Fn(&Entry<'_>) -> Option<T>) -> Option<T> {
+        convert(&Entry::new(&(), "", &Key::at(self.path())?.default_value()?))
+    }
+
+    /// Converts the value, or the default if the value is absent or unreadable.
+    pub(super) fn value_as<T>(&self, convert: impl Fn(&Entry<'_>) -> Option<T>) -> Option<T> {
+        convert(&self.entry).or_else(|| self.default_as(&convert))
+    }
+
+    /// The text, or the default.
+    pub(super) fn string(&self) -> String {
+        self.value_as(|it| it.text()).unwrap_or_default()
+    }
+
+    /// One of these words, or the default.
+    pub(super) fn choice<T: Copy + Default>(&self, words: &[(&str, T)]) -> T {
+        self.value_as(|it| it.word(words)).unwrap_or_default()
+    }
+
+    /// The boolean, or the default.
     pub fn flag(&self) -> bool {
-        self.boolean().unwrap_or(false)
+        if self.is_present() && self.key_kind() == Some(KeyKind::Switch) {
+            return self.switch();
+        }
+        self.value_as(|it| it.boolean()).unwrap_or(false)
+    }
+
+    /// The whole number, or the default if the key has one.
+    pub(super) fn number(&self) -> Option<i64> {
+        let KeyKind::Number(unit, min) = self.key_kind()? else { return None };
+        self.value_as(|it| it.integer(unit, min))
+    }
+
+    /// As [`Self::number`], limited to what the type holds.
+    pub(super) fn count(&self) -> u32 {
+        u32::try_from(self.number().unwrap_or(0)).unwrap_or(u32::MAX)
     }
 
     /// Reads a switch that Patroni does not parse: it is on unless its value is empty, zero or false. The text
@@ -314,16 +367,9 @@ impl<'a> Reader<'a> {
         is_on
     }
 
+    /// Reads a number that has no row.
     pub fn integer_u32(&self, default: u32) -> u32 {
-        self.saturated(BaseUnit::None, default)
-    }
-
-    pub fn seconds(&self, default: u32) -> u32 {
-        self.saturated(BaseUnit::Seconds, default)
-    }
-
-    fn saturated(&self, base: BaseUnit, default: u32) -> u32 {
-        let value = self.integer(base, 0);
+        let value = self.integer(BaseUnit::None, 0);
         value.map_or(default, |value| u32::try_from(value).unwrap_or(u32::MAX))
     }
 

@@ -1,13 +1,14 @@
 //! Reads `restapi`, `ctl`, `bootstrap`, `watchdog`, `guard`, `tags` and `log`.
 
 use super::options::{INITDB_FORBIDDEN, Tool, custom_bootstrap, remove_forbidden, tool_options};
-use super::reader::Reader;
+use super::reader::{Reader, defaults_of};
 use super::{
-    BaseUnit, BasicAuth, BootstrapMethod, BootstrapSection, Ctl, Guard, GuardMode, LogSection,
-    LogType, RestConfig, ServerTokens, Tags, VerifyClient, WatchdogDriver, WatchdogMode,
-    WatchdogSection,
+    Address, BasicAuth, BootstrapMethod, BootstrapSection, Ctl, Guard, GuardMode, Listen,
+    LogSection, LogType, RestConfig, ServerTokens, Tags, VerifyClient, WatchdogDriver,
+    WatchdogMode, WatchdogSection,
 };
 use hathi_dcs::MemberName;
+use hathi_model::entry::Entry;
 use hathi_model::numbers::switch;
 use serde_json::{Map, Value, json};
 use std::time::Duration;
@@ -18,11 +19,32 @@ pub(super) fn restapi(section: &Reader<'_>) -> Option<RestConfig> {
     let connect = section.get("connect_address");
     let port = listen.as_ref().map(|listen| listen.port);
     let connect_address = connect.is_given().then(|| connect.address(port));
-    let default = RestConfig::on(listen?);
-    let seconds = |key: &str, default: Duration| {
-        let seconds = section.get(key).seconds(default.as_secs() as u32);
-        Duration::from_secs(seconds.max(1).into())
-    };
+    let listen = listen?;
+    if section.get("keyfile").file().is_some() && section.get("certfile").file().is_none() {
+        // The operator believes that the API has TLS.
+        section
+            .get("keyfile")
+            .fail("has no effect without restapi.certfile; add that, or remove the key");
+    }
+    let connect_address = connect_address.unwrap_or_else(|| Some(first_address(&listen)))?;
+    Some(with_addresses(section, listen, connect_address))
+}
+
+impl RestConfig {
+    /// Returns the section with this address, and the defaults for everything else.
+    pub fn on(listen: Listen) -> Self {
+        let connect_address = first_address(&listen);
+        defaults_of("restapi", |section| with_addresses(section, listen, connect_address))
+    }
+}
+
+fn first_address(listen: &Listen) -> Address {
+    Address { host: listen.hosts.first().cloned().unwrap_or_default(), port: listen.port }
+}
+
+/// Reads the keys other than the two addresses.
+fn with_addresses(section: &Reader<'_>, listen: Listen, connect_address: Address) -> RestConfig {
+    let seconds = |key: &str| Duration::from_secs(section.get(key).count().max(1).into());
     let headers = |key: &str| -> Vec<(String, String)> {
         let entries = section.get(key).entries();
         entries.iter().filter_map(|(name, value)| Some((name.clone(), value.text()?))).collect()
@@ -32,14 +54,9 @@ pub(super) fn restapi(section: &Reader<'_>) -> Option<RestConfig> {
         ("minimal", ServerTokens::Minimal),
         ("productonly", ServerTokens::ProductOnly),
     ];
-    if section.get("keyfile").file().is_some() && section.get("certfile").file().is_none() {
-        // The operator believes that the API has TLS.
-        section
-            .get("keyfile")
-            .fail("has no effect without restapi.certfile; add that, or remove the key");
-    }
-    Some(RestConfig {
-        connect_address: connect_address.unwrap_or(Some(default.connect_address))?,
+    RestConfig {
+        listen,
+        connect_address,
         authentication: login(section),
         previous_password: section.get("authentication").get("previous_password").secret(),
         certfile: section.get("certfile").file(),
@@ -49,24 +66,20 @@ pub(super) fn restapi(section: &Reader<'_>) -> Option<RestConfig> {
         ciphers: section.get("ciphers").text(),
         verify_client: verify_client(section),
         allowlist: section.get("allowlist").texts(),
-        allowlist_include_members: section.get("allowlist_include_members").switch(),
+        allowlist_include_members: section.get("allowlist_include_members").flag(),
         http_extra_headers: headers("http_extra_headers"),
         https_extra_headers: headers("https_extra_headers"),
-        server_tokens: section.get("server_tokens").word(&tokens).unwrap_or_default(),
-        request_queue_size: section
-            .get("request_queue_size")
-            .integer_u32(default.request_queue_size),
-        handshake_timeout: seconds("handshake_timeout", default.handshake_timeout),
-        request_timeout: seconds("request_timeout", default.request_timeout),
-        max_connections: section
-            .get("max_connections")
-            .integer_u32(default.max_connections as u32)
-            .max(16) as usize,
+        server_tokens: section.get("server_tokens").choice(&tokens),
+        request_queue_size: section.get("request_queue_size").count(),
+        handshake_timeout: seconds("handshake_timeout"),
+        request_timeout: seconds("request_timeout"),
+        max_connections: section.get("max_connections").count().max(16) as usize,
+        certificate_check: Duration::from_secs(10),
         strict_config: section.get("strict_config").flag(),
         force_config: section.get("force_config").flag(),
         unix_socket: section.get("unix_socket").file(),
-        ..default
-    })
+        floating_address: None,
+    }
 }
 
 /// Reads the section `ctl`. What it lacks is taken from `restapi`, if there is one.
@@ -84,7 +97,7 @@ pub fn ctl(section: &Reader<'_>, restapi: Option<&RestConfig>) -> Ctl {
     }
     Ctl {
         authentication: own.or_else(|| restapi?.authentication.clone()),
-        insecure: insecure.unwrap_or(false),
+        insecure: section.get("insecure").flag(),
         cacert: cacert.or_else(|| restapi?.cafile.clone()),
         certfile,
         keyfile: section.get("keyfile").file(),
@@ -157,10 +170,10 @@ pub(super) fn bootstrap(section: &Reader<'_>) -> Option<BootstrapSection> {
     }
     let mut initdb = tool_options(&section.get("initdb"), Tool::Initdb);
     remove_forbidden(&section.get("initdb"), &mut initdb, &INITDB_FORBIDDEN);
-    let method = match section.get("method").text().as_deref() {
-        None | Some("initdb") => BootstrapMethod::Initdb,
-        Some("none") if !section.get("none").is_present() => BootstrapMethod::Never,
-        Some(name) => match custom_bootstrap(name, &section.get(name)) {
+    let method = match section.get("method").string().as_str() {
+        "initdb" => BootstrapMethod::Initdb,
+        "none" if !section.get("none").is_present() => BootstrapMethod::Never,
+        name => match custom_bootstrap(name, &section.get(name)) {
             Some(custom) => BootstrapMethod::Custom(custom),
             None => BootstrapMethod::Initdb,
         },
@@ -186,10 +199,15 @@ pub(super) fn bootstrap(section: &Reader<'_>) -> Option<BootstrapSection> {
     })
 }
 
+impl Default for WatchdogSection {
+    fn default() -> Self {
+        defaults_of("watchdog", watchdog)
+    }
+}
+
 pub(super) fn watchdog(section: &Reader<'_>) -> WatchdogSection {
     use WatchdogMode::*;
     section.map();
-    let default = WatchdogSection::default();
     let modes = [
         ("off", Off),
         ("disable", Off),
@@ -200,15 +218,21 @@ pub(super) fn watchdog(section: &Reader<'_>) -> WatchdogSection {
         ("require", Required),
     ];
     let drivers = [("default", WatchdogDriver::Linux), ("testing", WatchdogDriver::Testing)];
-    let mode = section.get("mode");
-    // As in Patroni, a mode that is null is off.
-    let unset = if section.has_key("mode") { Off } else { default.mode };
-    let margin = section.get("safety_margin").integer(BaseUnit::Seconds, -1);
+    let (mode, device) = (section.get("mode").if_unreadable("automatic"), section.get("device"));
+    let margin = section.get("safety_margin").number().unwrap_or(0);
     WatchdogSection {
-        mode: mode.if_unreadable("automatic").word(&modes).unwrap_or(unset),
-        device: section.get("device").file().unwrap_or(default.device),
-        safety_margin: margin.map_or(5, |margin| i32::try_from(margin).unwrap_or(i32::MAX)),
-        driver: section.get("driver").word(&drivers).unwrap_or_default(),
+        // As in Patroni, a mode that is null or empty is off.
+        mode: if section.has_key("mode") {
+            mode.word(&modes).unwrap_or(Off)
+        } else {
+            mode.choice(&modes)
+        },
+        device: device
+            .file()
+            .or_else(|| device.default_as(|it| it.text().map(Into::into)))
+            .unwrap_or_default(),
+        safety_margin: i32::try_from(margin).unwrap_or(i32::MAX),
+        driver: section.get("driver").choice(&drivers),
     }
 }
 
@@ -216,7 +240,7 @@ pub(super) fn guard(section: &Reader<'_>) -> Guard {
     section.map();
     let modes =
         [("required", GuardMode::Required), ("on", GuardMode::Required), ("off", GuardMode::Off)];
-    Guard { mode: section.get("mode").word(&modes).unwrap_or_default() }
+    Guard { mode: section.get("mode").choice(&modes) }
 }
 
 /// Reads a boolean tag. A value that is no boolean counts as it does in Patroni.
@@ -233,8 +257,7 @@ fn boolean_tag(tags: &Reader<'_>, name: &str) -> Option<bool> {
 /// Reads a boolean and a priority that mean the same. If they contradict each other, the boolean
 /// takes precedence.
 fn flag_and_priority(tags: &Reader<'_>, no: &str, priority: &str) -> (bool, i64) {
-    let (flag, number) = (boolean_tag(tags, no), tags.get(priority));
-    let number = number.integer(BaseUnit::None, i64::MIN);
+    let (flag, number) = (boolean_tag(tags, no), tags.get(priority).number());
     if let (Some(flag), Some(number)) = (flag, number)
         && flag != (number <= 0)
     {
@@ -324,12 +347,17 @@ fn dateformat(reader: &Reader<'_>) -> Option<String> {
     Some(text)
 }
 
+impl Default for LogSection {
+    fn default() -> Self {
+        defaults_of("log", log)
+    }
+}
+
 /// Reads the section `log`.
 pub fn log(section: &Reader<'_>) -> LogSection {
     section.map();
-    let default = LogSection::default();
     let kinds = [("plain", LogType::Plain), ("json", LogType::Json)];
-    let level = |reader: Reader<'_>| match reader.raw().and_then(Value::as_u64) {
+    let level = |reader: &Entry<'_>| match reader.raw().and_then(Value::as_u64) {
         // Python's numbers of the levels.
         Some(..=10) => Some(Level::DEBUG),
         Some(11..=20) => Some(Level::INFO),
@@ -338,34 +366,28 @@ pub fn log(section: &Reader<'_>) -> LogSection {
         None => reader.word(&LOG_LEVELS),
     };
     let loggers = section.get("loggers").entries();
-    let loggers = loggers.into_iter().filter_map(|(name, at)| Some((name, level(at)?))).collect();
-    let number = |key: &str, min: i64| section.get(key).integer(BaseUnit::None, min);
-    let mode = number("mode", 0).and_then(|mode| u32::try_from(mode).ok());
+    let loggers = loggers.into_iter().filter_map(|(name, at)| Some((name, level(&at)?))).collect();
+    let mode = section.get("mode").number().and_then(|mode| u32::try_from(mode).ok());
     LogSection {
-        kind: section.get("type").word(&kinds).unwrap_or_default(),
+        kind: section.get("type").choice(&kinds),
         fields: log_fields(&section.get("format")),
         format: match section.get("format").raw() {
             Some(Value::String(format)) if !format.is_empty() => format.clone(),
-            _ => default.format,
+            _ => "%(asctime)s %(levelname)s: %(message)s".to_owned(),
         },
         dateformat: dateformat(&section.get("dateformat")),
-        level: level(section.get("level")).unwrap_or(default.level),
+        level: section.get("level").value_as(level).unwrap_or(Level::INFO),
         dir: section.get("dir").file(),
-        file_size: match section.get("file_size").integer(BaseUnit::Bytes, 0) {
+        file_size: match section.get("file_size").number().unwrap_or(0) {
             // The file is never rotated.
-            Some(0) => u64::MAX,
-            size => size.map_or(default.file_size, i64::unsigned_abs),
+            0 => u64::MAX,
+            size => size.unsigned_abs(),
         },
-        file_num: section.get("file_num").integer_u32(default.file_num),
+        file_num: section.get("file_num").count(),
         mode: mode.map(|mode| mode & 0o777),
         loggers,
         static_fields: section.get("static_fields").map(),
-        max_queue_size: number("max_queue_size", 1)
-            .and_then(|size| usize::try_from(size).ok())
-            .unwrap_or(default.max_queue_size),
-        deduplicate_heartbeat_logs: section
-            .get("deduplicate_heartbeat_logs")
-            .boolean()
-            .unwrap_or(default.deduplicate_heartbeat_logs),
+        max_queue_size: section.get("max_queue_size").count() as usize,
+        deduplicate_heartbeat_logs: section.get("deduplicate_heartbeat_logs").flag(),
     }
 }

@@ -4,6 +4,7 @@ mod kubernetes;
 mod redis;
 mod zookeeper;
 
+use super::key_table::Key;
 use super::reader::Reader;
 use super::{
     Address, ConsulConsistency, ConsulSection, ConsulService, DcsSection, EtcdSection, EtcdSrv,
@@ -39,10 +40,12 @@ fn check_backend(section: &str, compiled_stores: &[&str]) -> Result<(), String> 
 
 /// Reads the prefix of the keys in the DCS: the top-level `namespace`, else that in the section of the store.
 pub(super) fn namespace(root: &Reader<'_>, store: Option<&str>) -> String {
-    given_namespace(root, store).unwrap_or_else(|| DEFAULT_NAMESPACE.to_owned())
+    given_namespace(root, store).unwrap_or_else(|| default_namespace().to_owned())
 }
 
-pub(super) const DEFAULT_NAMESPACE: &str = "service";
+pub(super) fn default_namespace() -> &'static str {
+    Key::at("namespace").and_then(|key| key.default).unwrap_or_default()
+}
 
 /// Returns the namespace that the configuration names, if it names one.
 pub(super) fn given_namespace(root: &Reader<'_>, store: Option<&str>) -> Option<String> {
@@ -118,12 +121,11 @@ pub(super) fn raft(section: &Reader<'_>) -> Option<RaftSection> {
         section.get("data_dir").warn("is not defined; the current directory is used");
     }
     let state = section.get("initial_cluster_state");
-    let is_existing_store = state.text().is_some_and(|text| {
-        if !["new", "existing"].contains(&text.as_str()) {
-            state.fail(format!("is {text:?}, new or existing is expected"));
-        }
-        text == "existing"
-    });
+    let text = state.string();
+    if !["new", "existing"].contains(&text.as_str()) {
+        state.fail(format!("is {text:?}, new or existing is expected"));
+    }
+    let is_existing_store = text == "existing";
     if partner_addrs.len() == 1 && !is_existing_store {
         partners
             .warn("a store of two nodes stops when either one fails; add a third, or a witness");
@@ -175,17 +177,26 @@ fn cacert(section: &Reader<'_>) -> Option<PathBuf> {
     section.first_given(&["cacert", "ca_cert"]).file()
 }
 
+/// Reads `protocol` of etcd or `scheme` of Consul.
+fn is_https(key: &Reader<'_>) -> bool {
+    key.if_unreadable("https").choice(&[("http", false), ("https", true)])
+}
+
+fn default_port(section: &Reader<'_>) -> Option<u16> {
+    section.get("port").default_as(|it| it.port())
+}
+
 /// Reads `hosts` or `host` of etcd or Consul. `port` is the default for `hosts`, and replaces the port of `host`.
-fn servers(section: &Reader<'_>, default_port: u16, https: &mut bool) -> Vec<Address> {
+fn servers(section: &Reader<'_>, https: &mut bool) -> Vec<Address> {
     let port = section.get("port").port();
     let replacement = port.filter(|_| !section.get("hosts").is_present());
     let listed = section.first(&["hosts", "host"]);
     let mut servers = Vec::new();
     for text in listed.texts() {
         // Some files have the scheme in the list.
-        let (is_https, rest) = split_scheme(&text);
-        *https |= is_https;
-        match Address::parse(rest.trim_end_matches('/'), port.or(Some(default_port))) {
+        let (has_tls, rest) = split_scheme(&text);
+        *https |= has_tls;
+        match Address::parse(rest.trim_end_matches('/'), port.or(default_port(section))) {
             Some(Address { host, port }) => {
                 servers.push(Address { host, port: replacement.unwrap_or(port) })
             }
@@ -203,10 +214,8 @@ fn split_scheme(url: &str) -> (bool, &str) {
 
 /// Reads `consul`.
 fn consul(section: &Reader<'_>) -> Option<ConsulSection> {
-    const DEFAULT_PORT: u16 = 8500;
-    let port = section.get("port").port().unwrap_or(DEFAULT_PORT);
-    let https =
-        section.get("scheme").if_unreadable("https").word(&[("http", false), ("https", true)]);
+    let port = section.get("port").value_as(|it| it.port());
+    let https = is_https(&section.get("scheme"));
     let levels = [
         ("default", ConsulConsistency::Default),
         ("consistent", ConsulConsistency::Consistent),
@@ -214,21 +223,17 @@ fn consul(section: &Reader<'_>) -> Option<ConsulSection> {
     ];
     let mut settings = ConsulSection {
         hosts: Vec::new(),
-        https: https.unwrap_or(false),
+        https,
         token: section.get("token").store_secret(),
         dc: section.get("dc").text(),
-        consistency: section
-            .get("consistency")
-            .if_unreadable("consistent")
-            .word(&levels)
-            .unwrap_or_default(),
+        consistency: section.get("consistency").if_unreadable("consistent").choice(&levels),
         checks: section.get("checks").texts(),
         // Authorities that are named are used, whatever `verify` says.
-        verify: section.get("verify").boolean().unwrap_or(true) || cacert(section).is_some(),
+        verify: section.get("verify").flag() || cacert(section).is_some(),
         cacert: cacert(section),
         cert: section.get("cert").file(),
         key: section.get("key").file(),
-        service: section.get("register_service").switch().then(|| service(section)),
+        service: section.get("register_service").flag().then(|| service(section)),
     };
     let url = section.get("url");
     let listed = section.first(&["hosts", "host"]);
@@ -236,15 +241,15 @@ fn consul(section: &Reader<'_>) -> Option<ConsulSection> {
         let (https, rest) = split_scheme(&text);
         let authority = rest.split('/').next().unwrap_or_default();
         settings.https = https;
-        match Address::parse(authority, Some(DEFAULT_PORT)) {
+        match Address::parse(authority, default_port(section)) {
             Some(address) => settings.hosts.push(address),
             None => url.fail("is not a URL of the form http://host:8500"),
         }
     } else if listed.is_present() {
-        settings.hosts = servers(section, DEFAULT_PORT, &mut settings.https);
+        settings.hosts = servers(section, &mut settings.https);
     } else {
         // The Consul agent on this machine, which usually exists.
-        settings.hosts.extend(Address::parse("127.0.0.1", Some(port)));
+        settings.hosts.extend(Address::parse("127.0.0.1", port));
     }
     (!settings.hosts.is_empty()).then_some(settings)
 }
@@ -254,19 +259,17 @@ fn service(section: &Reader<'_>) -> ConsulService {
     let mut tags = section.get("service_tags").texts();
     tags.sort();
     tags.dedup();
-    let interval = section.get("service_check_interval").text();
     ConsulService {
         tags,
-        check_interval: interval.unwrap_or_else(|| "5s".to_owned()),
+        check_interval: section.get("service_check_interval").string(),
         check_tls_server_name: section.get("service_check_tls_server_name").text(),
     }
 }
 
 /// Reads `etcd3` or `etcd`, which have the same keys.
 fn etcd(section: &Reader<'_>) -> Option<EtcdSection> {
-    const DEFAULT_PORT: u16 = 2379;
     let mut settings = EtcdSection {
-        use_proxies: section.get("use_proxies").switch() || section.get("proxy").is_present(),
+        use_proxies: section.get("use_proxies").flag() || section.get("proxy").is_present(),
         username: section.get("username").text(),
         password: section.get("password").store_secret(),
         cacert: cacert(section),
@@ -274,17 +277,16 @@ fn etcd(section: &Reader<'_>) -> Option<EtcdSection> {
         key: section.get("key").file(),
         ..EtcdSection::default()
     };
-    let words = [("http", false), ("https", true)];
-    settings.https = section.get("protocol").if_unreadable("https").word(&words).unwrap_or(false);
+    settings.https = is_https(&section.get("protocol"));
     let url = section.first(&["proxy", "url"]);
     let listed = section.first(&["hosts", "host"]);
     if url.is_present() {
-        read_url(&url, DEFAULT_PORT, &mut settings)?;
+        read_url(&url, default_port(section), &mut settings)?;
     } else if matches!(listed.raw(), Some(Value::Object(_))) {
         listed.fail("is a mapping, a list of host:port is expected");
         return None;
     } else {
-        settings.hosts = servers(section, DEFAULT_PORT, &mut settings.https);
+        settings.hosts = servers(section, &mut settings.https);
     }
     // With a proxy only the proxy is used, whatever else is given.
     if !section.get("proxy").is_present() {
@@ -332,7 +334,11 @@ fn is_dns_name(text: &str) -> bool {
 }
 
 /// Reads `scheme://user:password@host:port/`. The URL takes precedence over the other keys.
-fn read_url(reader: &Reader<'_>, default_port: u16, settings: &mut EtcdSection) -> Option<()> {
+fn read_url(
+    reader: &Reader<'_>,
+    default_port: Option<u16>,
+    settings: &mut EtcdSection,
+) -> Option<()> {
     let text = reader.text()?;
     let (https, rest) = split_scheme(&text);
     let (login, authority) = match rest.rsplit_once('@') {
@@ -340,7 +346,7 @@ fn read_url(reader: &Reader<'_>, default_port: u16, settings: &mut EtcdSection) 
         None => (None, rest),
     };
     let authority = authority.split('/').next().unwrap_or_default();
-    let Some(address) = Address::parse(authority, Some(default_port)) else {
+    let Some(address) = Address::parse(authority, default_port) else {
         reader.fail("is not a URL of the form http://host:2379");
         return None;
     };

@@ -285,16 +285,16 @@ mod tests {
     #[test]
     fn the_book_has_the_defaults_of_the_embedded_store() {
         let (page, raft) =
-            (include_str!("../config/reference/stores.md.in"), hathi_raft::RaftConfig::new("", ""));
+            (include_str!("../../docs/reference/stores.md"), hathi_raft::RaftConfig::new("", ""));
         for (key, ms) in [
             ("min_timeout", raft.min_timeout_ms),
             ("max_timeout", raft.max_timeout_ms),
             ("connection_timeout", raft.connection_timeout_ms),
             ("append_entries_period", raft.append_entries_period_ms),
         ] {
-            let entry =
-                format!("@ raft.{key} | seconds, with fractions | `{}` |", ms as f64 / 1000.0);
-            assert!(page.contains(&entry), "src/config/reference/stores.md.in lacks {entry}");
+            let seconds = ms as f64 / 1000.0;
+            let entry = format!("`raft.{key}`\n\n*seconds, with fractions · default: `{seconds}`");
+            assert!(page.contains(&entry), "correct the row in src/config/key_table.rs: {entry}");
         }
     }
 

@@ -130,7 +130,7 @@ class Chart(unittest.TestCase):
                 self.assertRegex(done.stderr, f"{value}.*{words}")
 
     def test_each_section_of_the_configuration_is_allowed_or_refused_on_purpose(self):
-        keys = re.search(r'const LOCAL_KEYS: &str = "(.*?)"', Path("src/config/keys.rs").read_text(), re.S)[1]
+        keys = re.findall(r'"([a-z][\w.]*)": [A-Z]', Path("src/config/key_table.rs").read_text())
         allowed = load("docker/chart/values.schema.json")["properties"]["config"]["properties"]
         refused = {
             "the chart names the cluster and its members": "name scope namespace",
@@ -140,7 +140,7 @@ class Chart(unittest.TestCase):
             "the guard is the only fence of a Pod": "guard",
             "they have no effect": "thread_pool_size thread_stack_size",
         }
-        self.assertCountEqual({key.split(".")[0] for key in keys.split()}, [*allowed, *" ".join(refused.values()).split()])
+        self.assertCountEqual({key.split(".")[0] for key in keys}, [*allowed, *" ".join(refused.values()).split()])
 
     def test_each_size_has_the_defaults_of_hathi_init(self):
         def settings(file):

@@ -7,7 +7,7 @@ use super::plan::{EMBEDDED, NodePlan};
 use super::{InitArgs, citus, take_over};
 use anyhow::{Context, anyhow, bail, ensure};
 use chrono::{DateTime, Utc};
-use hathi_config::{BackupTool, DEFAULT_RETENTION_DAYS, RECOVERY_PARAMETERS, Repository};
+use hathi_config::{BackupTool, RECOVERY_PARAMETERS, Repository, default_retention_days};
 use hathi_ctl::console::{Console, escape_controls};
 use hathi_dcs::{CitusGroup, Timeline};
 use hathi_model::restore::{RestorePoint, RestoreTarget};
@@ -141,7 +141,7 @@ pub async fn prepare(
             &text,
             location,
             options.backup_tool.as_deref(),
-            DEFAULT_RETENTION_DAYS,
+            default_retention_days(),
         );
         text = edited.context("--backup")?;
     }

@@ -13,7 +13,6 @@ pub(super) fn kubernetes(section: &Reader<'_>, root: &Reader<'_>) -> Option<Kube
              patroni}",
         );
     }
-    let text = |key: &str, default: String| section.get(key).text().unwrap_or(default);
     let codes = section.get("retriable_http_codes");
     let retriable_http_codes = codes.texts().into_iter().filter_map(|code| {
         let number = code.trim().parse::<u16>().ok().filter(|code| (400..600).contains(code));
@@ -28,22 +27,21 @@ pub(super) fn kubernetes(section: &Reader<'_>, root: &Reader<'_>) -> Option<Kube
     {
         section.get(role).fail("is the scope_label, too; the two must differ");
     }
-    let default = KubernetesSection::default();
     Some(KubernetesSection {
-        namespace: namespace(section, root, default.namespace)?,
-        scope_label: text("scope_label", default.scope_label),
+        namespace: namespace(section, root)?,
+        scope_label: section.get("scope_label").string(),
         roles: RoleLabels {
-            label: text(role, default.roles.label),
-            leader: text("leader_label_value", default.roles.leader),
-            follower: text("follower_label_value", default.roles.follower),
-            standby_leader: text("standby_leader_label_value", default.roles.standby_leader),
+            label: section.get(role).string(),
+            leader: section.get("leader_label_value").string(),
+            follower: section.get("follower_label_value").string(),
+            standby_leader: section.get("standby_leader_label_value").string(),
             tmp_label: section.get("tmp_role_label").text(),
         },
         bootstrap_labels: texts(&section.get("bootstrap_labels")),
-        use_endpoints: section.get("use_endpoints").switch(),
+        use_endpoints: section.get("use_endpoints").flag(),
         pod_ip: pod_ip(&section.get("pod_ip")),
         ports: ports(&section.get("ports")),
-        bypass_api_service: section.get("bypass_api_service").switch(),
+        bypass_api_service: section.get("bypass_api_service").flag(),
         retriable_http_codes: retriable_http_codes.collect(),
         cacert: section.get("cacert").file(),
         context: section.get("context").text(),
@@ -67,9 +65,9 @@ fn is_namespace(text: &str) -> bool {
 /// Selects the namespace. In Patroni the top-level `namespace`, which is part of the paths in other
 /// DCS, overrides this one. Here it does so only if it is a valid namespace of Kubernetes;
 /// `/service/`, which every example has, is not.
-fn namespace(section: &Reader<'_>, root: &Reader<'_>, default: String) -> Option<String> {
+fn namespace(section: &Reader<'_>, root: &Reader<'_>) -> Option<String> {
     let (own, path) = (section.get("namespace"), root.get("namespace"));
-    let named = own.text().unwrap_or(default);
+    let named = own.string();
     if !is_namespace(&named) {
         own.fail(format!("is {named:?}, which is not a namespace of Kubernetes"));
         return None;
@@ -115,4 +113,20 @@ fn ports(listed: &Reader<'_>) -> Vec<KubernetesPort> {
         ports.push(default);
     }
     ports
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::DcsSection;
+    use crate::tests::{load_text, with};
+    use serde_json::json;
+
+    #[test]
+    fn the_backend_is_tested_with_the_defaults_of_a_file() {
+        let file = with(json!({"raft": null, "kubernetes": {"labels": {"a": "b"}}}));
+        let labels = BTreeMap::from([("a".to_owned(), "b".to_owned())]);
+        let expected = KubernetesSection { labels, ..KubernetesSection::default() };
+        assert_eq!(load_text(&file.to_string()).unwrap().0.dcs, DcsSection::Kubernetes(expected));
+    }
 }

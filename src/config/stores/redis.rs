@@ -1,13 +1,12 @@
 //! Reads the section `redis`, which Patroni does not have.
 
 use crate::reader::Reader;
-use crate::{BaseUnit, RedisSection, RedisSentinels, RedisTlsSection};
+use crate::{RedisSection, RedisSentinels, RedisTlsSection};
 
-const DEFAULT_PORT: u16 = 6379;
 const DEFAULT_SENTINEL_PORT: u16 = 26379;
 
 pub(super) fn redis(section: &Reader<'_>) -> Option<RedisSection> {
-    let port = section.get("port").port().unwrap_or(DEFAULT_PORT);
+    let port = section.get("port").value_as(|it| it.port());
     let sentinels = sentinels(section);
     let listed = section.first(&["hosts", "host"]);
     if !listed.is_present() && sentinels.is_none() {
@@ -17,21 +16,16 @@ pub(super) fn redis(section: &Reader<'_>) -> Option<RedisSection> {
     if listed.is_present() && sentinels.is_some() {
         listed.warn("is not used: sentinels name the writable server");
     }
-    let hosts = super::addresses(&listed, Some(port));
+    let hosts = super::addresses(&listed, port);
     if section.get("sentinel").is_present() {
         section.get("sentinel").fail("is not an option; write sentinels: [host:26379]");
     }
-    let tls = section.get("use_ssl").if_unreadable("true").boolean().unwrap_or(false).then(|| {
-        RedisTlsSection {
-            cacert: section.get("cacert").file(),
-            cert: section.get("cert").file(),
-            key: section.get("key").file(),
-        }
+    let tls = section.get("use_ssl").if_unreadable("true").flag().then(|| RedisTlsSection {
+        cacert: section.get("cacert").file(),
+        cert: section.get("cert").file(),
+        key: section.get("key").file(),
     });
-    let number = |name: &str| {
-        let parsed = section.get(name).integer(BaseUnit::None, 0);
-        parsed.and_then(|number| u32::try_from(number).ok())
-    };
+    let number = |name: &str| u32::try_from(section.get(name).number()?).ok();
     // Together with the writable server these are a majority.
     let least = match sentinels {
         // More are needed if Sentinel knows more than three servers.
@@ -69,7 +63,7 @@ fn sentinels(section: &Reader<'_>) -> Option<RedisSentinels> {
     let hosts = super::addresses(&listed, Some(DEFAULT_SENTINEL_PORT));
     let parsed = RedisSentinels {
         hosts,
-        master: section.get("sentinel_master").text().unwrap_or_else(|| "mymaster".to_owned()),
+        master: section.get("sentinel_master").string(),
         username: section.get("sentinel_username").text(),
         password: section.get("sentinel_password").store_secret(),
     };

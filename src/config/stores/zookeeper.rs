@@ -32,7 +32,7 @@ pub(super) fn zookeeper(section: &Reader<'_>) -> Option<ZooKeeperSection> {
         credential.text().map(|text| (scheme, Secret::new(text)))
     });
     Some(ZooKeeperSection {
-        tls: section.get("use_ssl").switch().then(|| tls(section)),
+        tls: section.get("use_ssl").flag().then(|| tls(section)),
         auth_data: auth.collect(),
         set_acls: acls(&section.get("set_acls")),
         hosts: (!hosts.is_empty()).then_some(hosts)?,
@@ -40,7 +40,7 @@ pub(super) fn zookeeper(section: &Reader<'_>) -> Option<ZooKeeperSection> {
 }
 
 fn tls(section: &Reader<'_>) -> ZooKeeperTlsSection {
-    let verify = section.get("verify").switch() || !section.get("verify").is_present();
+    let verify = section.get("verify").flag();
     if !verify {
         section
             .get("verify")

@@ -1,17 +1,16 @@
 //! Makes the book's reference of keys, and fails if a page is stale; `scripts/book --update` writes the pages.
 //!
-//! The files of src/config/reference are Markdown, with one line for each key:
+//! The files of src/config/reference are Markdown, in which a line `@@ SECTION` stands for the rows of that section in
+//! the tables of `key_table` and `hathi_model::cluster_settings`. The text of a row has these fields:
 //!
 //! ```text
-//! @ KEY [KEY...] | type and unit | default | when a change takes effect | meaning [| in Patroni [| since]]
+//! type and unit | default | when a change takes effect | meaning [| in Patroni [| since]]
 //! ```
 //!
-//! The lines of the keys of the cluster are in the table of `hathi_model::cluster_settings`; `@@ SECTION` stands for them.
-//! The code tells which keys exist, which document may contain them, and most defaults; that field is empty then.
-//! A default of a store that is written as `value` is checked against the reader; those of `raft` are checked by
-//! a test of src/stores.
+//! The field of the default is empty if the row has a value for it. A default of a store is checked against the reader;
+//! the times of `raft` are checked by a test of src/stores.
 
-use super::super::effective_values::DEFAULTS;
+use super::super::key_table::{Key, LOCAL_KEYS};
 use super::super::{keys, parse_yaml};
 use super::loaded;
 use hathi_model::cluster_settings::KEYS;
@@ -43,7 +42,7 @@ fn keys_of(known: &keys::KnownKeys) -> BTreeSet<String> {
 
 fn default_in_code(key: &str) -> Option<String> {
     let Some(of_cluster) = KEYS.iter().find(|known| known.names[0] == key) else {
-        return Some(DEFAULTS.iter().find(|(path, _)| *path == key)?.1.to_owned());
+        return Key::at(key)?.default.map(str::to_owned);
     };
     match (of_cluster.default)() {
         Value::Null => None,
@@ -53,11 +52,15 @@ fn default_in_code(key: &str) -> Option<String> {
     }
 }
 
-/// Replaces a line `@@ SECTION` by the lines of the keys of the cluster in that section.
+/// Replaces a line `@@ SECTION` by a line for each row of that section.
 fn expanded(line: &str) -> Vec<String> {
     let Some(section) = line.strip_prefix("@@ ") else { return vec![line.to_owned()] };
-    let keys = KEYS.iter().filter(|key| key.section == section);
-    keys.map(|key| format!("@ {} | {}", key.names.join(" "), key.book)).collect()
+    let of_cluster = KEYS.iter().map(|key| (key.names.to_vec(), (key.section, key.book)));
+    let of_node = LOCAL_KEYS.iter().filter_map(|row| {
+        Some((row.keys.iter().map(|key| key.path).collect::<Vec<_>>(), row.book?))
+    });
+    let rows = of_cluster.chain(of_node).filter(|(_, (of, _))| *of == section);
+    rows.map(|(names, (_, book))| format!("@ {} | {book}", names.join(" "))).collect()
 }
 
 /// Checks that a store's key with this value changes nothing.
@@ -79,10 +82,8 @@ fn check_default_of_store(key: &str, value: &str) {
 fn default_of(key: &str, written: &str) -> String {
     if let Some(value) = default_in_code(key) {
         assert_eq!(written, "", "the code has the default of {key}: leave the field empty");
+        check_default_of_store(key, &value);
         return format!("`{value}`");
-    }
-    if let Some(value) = written.strip_prefix('`').and_then(|rest| rest.strip_suffix('`')) {
-        check_default_of_store(key, value);
     }
     if written.is_empty() { "none" } else { written }.to_owned()
 }
@@ -148,5 +149,5 @@ fn the_book_describes_every_key() {
         assert!(is_current, "docs/reference/{name} is stale: scripts/book --update");
     }
     let missing = &(&reference.local | &reference.dynamic) - &reference.described;
-    assert!(missing.is_empty(), "{missing:?}: each key needs a line in src/config/reference");
+    assert!(missing.is_empty(), "{missing:?}: no page of src/config/reference has their section");
 }

@@ -12,7 +12,7 @@
 //! row. It decides what an unreadable value counts as: the default, unless that
 //! protects less.
 //!
-//! The keys below `postgresql` that the file of a node may set too are read by the crate `config`.
+//! The keys below `postgresql` that the file of a node may set too are in the table of the crate `config`.
 
 mod readers;
 #[cfg(test)]

@@ -17,7 +17,7 @@ pub use restore_points::{SharedPoint, find_restore_point};
 
 use catalog::Catalog;
 use chrono::{TimeDelta, Utc};
-use hathi_config::{BackupTool, DEFAULT_RETENTION_DAYS, Repository, ToolAction};
+use hathi_config::{BackupTool, Repository, ToolAction, default_retention_days};
 use hathi_dcs::Deadline;
 use hathi_disk::on_disk;
 use hathi_postgres_data_dir::{disk_space, old_data};
@@ -140,7 +140,7 @@ pub async fn check(
     let written = run(shell(&line)?, &failure, Some(Deadline::in_ms(READ_LIMIT_MS))).await;
     on_disk(move || scratch.close()).await?;
     let oldest = catalog.backups.first().map_or(0, |it| (Utc::now() - it.ended).num_days() + 1);
-    written.map(|()| oldest.max(0).unsigned_abs().max(DEFAULT_RETENTION_DAYS))
+    written.map(|()| oldest.max(0).unsigned_abs().max(default_retention_days()))
 }
 
 /// Takes a backup of the running primary, and returns its name when the repository lists it with its WAL. `variable` is
