@@ -4,7 +4,7 @@ use super::dcs_url::{ADDRESS_KEYS, DcsUrl};
 use super::load::read_sources;
 use super::reader::{IssueCollector, Reader};
 use super::{
-    CitusSection, ConfigError, Ctl, DcsSection, Environment, citus, secret_files, services, stores,
+    CitusSection, ConfigError, Ctl, DcsSection, Environment, citus, local, secret_files, stores,
 };
 use serde_json::{Map, Value};
 use std::path::Path;
@@ -62,8 +62,8 @@ pub fn load_ctl(
     let lenient = IssueCollector::forgiving(&document.origins);
     let reader = Reader::root(&lenient, &root);
     let restapi = reader.get("restapi");
-    let mut ctl = services::ctl(&reader.get("ctl"), None);
-    ctl.authentication = ctl.authentication.or_else(|| services::login(&restapi));
+    let mut ctl = local::ctl::read(&reader.get("ctl"), None);
+    ctl.authentication = ctl.authentication.or_else(|| local::restapi::login(&restapi));
     ctl.cacert = ctl.cacert.or_else(|| restapi.get("cafile").file());
     let own_api = restapi.first(&["connect_address", "listen"]).text().map(|address| {
         let scheme = if restapi.get("certfile").is_present() { "https" } else { "http" };

@@ -131,9 +131,11 @@ fn code(dir: &Path, found: &mut Vec<String>) {
 /// the field, and either its struct or a field with that struct.
 #[test]
 fn every_field_of_the_configuration_is_used() {
-    let sections: Vec<Section> = ["local.rs", "../../backends/dcs/src/sections.rs", "settings.rs"]
-        .iter()
-        .map(|file| Path::new(env!("CARGO_MANIFEST_DIR")).join(file))
+    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let local = std::fs::read_dir(root.join("local")).expect("the sources are there").flatten();
+    let sections: Vec<Section> = local
+        .map(|entry| entry.path())
+        .chain(["../../backends/dcs/src/sections.rs", "settings.rs"].map(|file| root.join(file)))
         .flat_map(|path| sections(&std::fs::read_to_string(path).expect("a source file")))
         .collect();
     let mut files = Vec::new();

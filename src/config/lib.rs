@@ -54,7 +54,6 @@ mod reader;
 mod repository;
 mod secret_files;
 mod sections;
-mod services;
 mod settings;
 mod store_credentials;
 mod stores;
@@ -93,11 +92,14 @@ pub use load::{
     NamedPaths, WitnessConfig, has_yaml_extension, load, load_program, load_witness, local_file,
     merged, named_paths,
 };
-pub use local::{
-    Authentication, BasicAuth, BootstrapMethod, BootstrapSection, Credentials, Ctl,
-    CustomBootstrap, Guard, GuardMode, Local, LogSection, LogType, PostgresqlLocal, RestConfig,
-    ServerTokens, Tags, VerifyClient, WatchdogSection,
-};
+pub use local::bootstrap::{BootstrapMethod, BootstrapSection, CustomBootstrap};
+pub use local::ctl::{Ctl, read as read_ctl};
+pub use local::guard::{Guard, GuardMode};
+pub use local::log::{LogSection, LogType, read as read_log};
+pub use local::restapi::{BasicAuth, RestConfig, ServerTokens, VerifyClient};
+pub use local::tags::Tags;
+pub use local::watchdog::WatchdogSection;
+pub use local::{Authentication, Credentials, Local, PostgresqlLocal};
 pub use log_control::LogControl;
 pub use masking::{MASK, is_secret_variable, masked};
 pub use open_doors::open_doors;
@@ -106,7 +108,6 @@ pub use postgresql::LOGIN_OPTIONS;
 pub use reader::Reader;
 pub use repository::{BackupTool, NEEDS_ARCHIVE_FILE, REPOSITORY_METHOD, Repository, ToolAction};
 pub use sections::DcsSection;
-pub use services::{ctl as read_ctl, log as read_log};
 pub use settings::{
     DeltaCopyMode, Parameters, Postgresql, ReplicaMethod, RoleSettings, ServerRole, Settings,
     ToolOption,

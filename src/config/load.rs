@@ -4,13 +4,13 @@ use super::document::{Document, value_of};
 use super::environment::{
     CONFIGURATION_VARIABLE, apply as apply_environment, apply_consul_variables,
 };
-use super::local::LocalDocument;
+use super::local::{LocalDocument, bootstrap, ctl, guard, log, restapi, tags, watchdog};
 use super::reader::{IssueCollector, Reader};
 use super::yaml::{self, YamlValue};
 use super::yaml_traps::find_yaml_traps;
 use super::{
     ConfigError, ConfigIssue, DcsSection, Environment, Local, LogSection, Origin, RaftSection,
-    backup, citus, effective, floating_address, keys, postgresql, secret_files, services, stores,
+    backup, citus, effective, floating_address, keys, postgresql, secret_files, stores,
 };
 use hathi_dcs::{MemberName, Scope};
 use hathi_process::owner;
@@ -163,7 +163,7 @@ pub fn load_witness(
         name: MemberName::new(reader.get("name").text().unwrap_or_else(|| "witness".to_owned())),
         scope: Scope::new(&namespace, &scope),
         raft,
-        log: services::log(&reader.get("log")),
+        log: log::read(&reader.get("log")),
     });
     if let Value::Object(values) = &root {
         keys::local().check(&findings, "", values);
@@ -379,11 +379,11 @@ fn read_local(
     if !section.is_present() {
         section.fail("is not defined; add restapi with listen and connect_address");
     }
-    let restapi = if section.is_map() { services::restapi(&section) } else { None };
-    let ctl = services::ctl(&root.get("ctl"), restapi.as_ref());
+    let restapi = if section.is_map() { restapi::read(&section) } else { None };
+    let ctl = ctl::read(&root.get("ctl"), restapi.as_ref());
     let dcs = stores::choose(root, compiled_stores);
     let namespace = stores::namespace(root, dcs.as_ref().map(DcsSection::name));
-    let mut bootstrap = services::bootstrap(&root.get("bootstrap"));
+    let mut bootstrap = bootstrap::read(&root.get("bootstrap"));
     let citus = citus::read(&root.get("citus"));
     if citus.is_some() {
         // As in Patroni, a member of a group may bootstrap without that section.
@@ -397,12 +397,12 @@ fn read_local(
         section.fail("is not defined; add postgresql with listen, data_dir and authentication");
     }
     let postgresql = if section.is_map() { postgresql::local(&section, environment) } else { None };
-    let watchdog = services::watchdog(&root.get("watchdog"));
-    let guard = services::guard(&root.get("guard"));
+    let watchdog = watchdog::read(&root.get("watchdog"));
+    let guard = guard::read(&root.get("guard"));
     let group = citus.as_ref().map(|it| it.group);
     let backup = backup::read(root, scope.as_deref().unwrap_or("main"), group);
-    let tags = services::tags(&root.get("tags"));
-    let log = services::log(&root.get("log"));
+    let tags = tags::read(&root.get("tags"));
+    let log = log::read(&root.get("log"));
     let site = root.get("site").text();
     let floating_address = floating_address::read(
         &root.get("floating_address"),
