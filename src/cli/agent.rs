@@ -36,7 +36,7 @@ pub fn run(path: Option<&Path>) -> anyhow::Result<()> {
     if is_replacement {
         tracing::info!("hathi {} replaces the previous agent", env!("CARGO_PKG_VERSION"));
     }
-    for warning in warnings.into_iter().chain(config::open_doors(&local)) {
+    for warning in warnings.into_iter().chain(config::insecure_settings(&local)) {
         tracing::warn!("{warning}");
     }
     let postgres = PostgresSettings::from_config(&local, &settings);

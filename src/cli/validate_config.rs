@@ -123,7 +123,7 @@ pub fn run(args: &ValidateConfigArgs) -> ExitCode {
 
 /// Warns of who can reach this member, and who cannot.
 fn warn_of_access(local: &Local) {
-    checks::print_warnings(&config::open_doors(local));
+    checks::print_warnings(&config::insecure_settings(local));
     if local.restapi.has_default_access() && local.restapi.listens_on_network() {
         eprintln!(
             "warning: restapi: without a login it accepts changes only from the addresses of the members; for other \

@@ -37,6 +37,7 @@ mod emit;
 mod environment;
 mod error;
 mod floating_address;
+mod insecure_settings;
 mod key_table;
 mod keys;
 #[cfg(test)]
@@ -46,7 +47,6 @@ mod local;
 mod log_control;
 mod masking;
 pub mod new_cluster;
-mod open_doors;
 mod options;
 mod parameters;
 mod postgresql;
@@ -88,6 +88,7 @@ pub use hathi_model::numbers::{BaseUnit, boolean, integer, parse_size, python_te
 pub use hathi_model::settings::{
     CrossSiteMode, StandbyCluster, SynchronousMode, WatchdogDriver, WatchdogMode,
 };
+pub use insecure_settings::insecure_settings;
 pub use load::{
     NamedPaths, WitnessConfig, has_yaml_extension, load, load_program, load_witness, local_file,
     merged, named_paths,
@@ -102,7 +103,6 @@ pub use local::watchdog::WatchdogSection;
 pub use local::{Authentication, Credentials, Local, PostgresqlLocal};
 pub use log_control::LogControl;
 pub use masking::{MASK, is_secret_variable, masked};
-pub use open_doors::open_doors;
 pub use parameters::{AGENT_PARAMETERS, RECOVERY_PARAMETERS, shared_value};
 pub use postgresql::LOGIN_OPTIONS;
 pub use reader::Reader;

@@ -170,7 +170,7 @@ pub fn load_witness(
     }
     let (witness, own) = findings.finish(witness)?;
     warnings.extend(own);
-    warnings.extend(super::open_doors::of_witness(&witness.raft, &root, &document.origins));
+    warnings.extend(super::insecure_settings::of_witness(&witness.raft, &root, &document.origins));
     Ok((witness, warnings))
 }
 

@@ -32,7 +32,7 @@ impl ActiveConfig {
         if let Some(refusal) = local.new_refusals(&self.state.lock().local).first() {
             return Err(refusal.to_string());
         }
-        for warning in warnings.into_iter().chain(config::open_doors(&local)) {
+        for warning in warnings.into_iter().chain(config::insecure_settings(&local)) {
             tracing::warn!("{warning}");
         }
         let (dynamic, source, old) = {

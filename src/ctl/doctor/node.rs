@@ -25,7 +25,7 @@ pub fn load(context: &Context<'_>, view: Option<&ClusterView>) -> (Option<Local>
     }
     match config::load(path, &context.environment, hathi_stores::COMPILED_STORES) {
         Ok((local, mut warnings)) => {
-            warnings.extend(config::open_doors(&local));
+            warnings.extend(config::insecure_settings(&local));
             let has_config = view.is_some_and(|view| view.config.is_some());
             let mut findings = check_warnings(&subject, &warnings, has_config);
             let file = path.and_then(|path| hathi_secret::NodeFile::read(path).ok());

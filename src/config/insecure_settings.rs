@@ -12,7 +12,7 @@ use std::net::IpAddr;
 use std::os::unix::fs::PermissionsExt;
 
 /// The path of a key, and the warning about it.
-type Door = (String, String);
+type Finding = (String, String);
 
 const CONSEQUENCE: &str = "can run commands on every node";
 
@@ -32,33 +32,33 @@ impl RestConfig {
     }
 }
 
-/// Returns a warning for each open door of this node. Blocks while it looks at the modes of files.
-pub fn open_doors(local: &Local) -> Vec<ConfigIssue> {
+/// Returns a warning for each insecure setting of this node. Blocks while it looks at the modes of files.
+pub fn insecure_settings(local: &Local) -> Vec<ConfigIssue> {
     let (api, document) = (&local.restapi, &local.document);
-    let mut doors = Vec::from_iter(open_store(&local.dcs));
+    let mut findings = Vec::from_iter(store_without_login(&local.dcs));
     let admits_all = api.allowlist.iter().any(|network| network.ends_with("/0"));
     if admits_all && !api.identifies_clients() && api.listens_on_network() {
         let text = format!(
             "admits all addresses without a login, and each client {CONSEQUENCE}; add restapi.authentication"
         );
-        doors.push(("restapi.allowlist".to_owned(), text));
+        findings.push(("restapi.allowlist".to_owned(), text));
     }
     let has_network = !local.postgresql.listen.hosts.iter().all(|host| is_this_machine(host));
-    doors.extend(trusting_rules(&document.values).filter(|_| has_network));
-    warnings(doors, &document.values, &document.origins)
+    findings.extend(trusting_rules(&document.values).filter(|_| has_network));
+    warnings(findings, &document.values, &document.origins)
 }
 
-/// As [`open_doors`], for a witness.
+/// As [`insecure_settings`], for a witness.
 pub(super) fn of_witness(
     raft: &RaftSection,
     values: &Value,
     origins: &Origins,
 ) -> Vec<ConfigIssue> {
-    warnings(Vec::from_iter(open_store(&DcsSection::Raft(raft.clone()))), values, origins)
+    warnings(Vec::from_iter(store_without_login(&DcsSection::Raft(raft.clone()))), values, origins)
 }
 
-/// Adds the doors that any document may have.
-fn warnings(mut doors: Vec<Door>, values: &Value, origins: &Origins) -> Vec<ConfigIssue> {
+/// Adds the findings that any document may have.
+fn warnings(mut findings: Vec<Finding>, values: &Value, origins: &Origins) -> Vec<ConfigIssue> {
     // One warning for a file, at its first secret.
     let mut files = BTreeMap::new();
     visit("", values, &mut |path, value| {
@@ -66,7 +66,7 @@ fn warnings(mut doors: Vec<Door>, values: &Value, origins: &Origins) -> Vec<Conf
             path.ends_with(".key") || path.ends_with("keyfile") || path.ends_with(".sslkey");
         if value == "" {
             if path.starts_with("postgresql.") && path.ends_with(".password") {
-                doors.push((
+                findings.push((
                     path.to_owned(),
                     "is empty; give it a value, or remove the key".to_owned(),
                 ));
@@ -81,13 +81,13 @@ fn warnings(mut doors: Vec<Door>, values: &Value, origins: &Origins) -> Vec<Conf
     });
     for (file, path) in files {
         if std::fs::metadata(&file).is_ok_and(|file| file.permissions().mode() & 0o004 != 0) {
-            doors.push((
+            findings.push((
                 path,
                 format!("is a secret, and every user may read {file}; run chmod o= {file}"),
             ));
         }
     }
-    doors
+    findings
         .into_iter()
         .map(|(path, text)| ConfigIssue::warning(origins.of(&path), &path, text))
         .collect()
@@ -106,7 +106,7 @@ fn is_this_machine(host: &str) -> bool {
 }
 
 /// Returns a warning if this node needs no login for its store, because then no client does.
-fn open_store(dcs: &DcsSection) -> Option<Door> {
+fn store_without_login(dcs: &DcsSection) -> Option<Finding> {
     let has_empty_password = matches!(dcs, DcsSection::Raft(raft)
         if raft.previous_password.as_ref().is_some_and(|password| password.expose().is_empty()));
     let (servers, has_login, advice): (&[Address], _, _) = match dcs {
@@ -140,8 +140,8 @@ fn open_store(dcs: &DcsSection) -> Option<Door> {
 }
 
 /// Finds the lines of `pg_hba` that trust other machines without a certificate. The groups of Citus show one.
-fn trusting_rules(values: &Value) -> impl Iterator<Item = Door> {
-    let mut doors = Vec::new();
+fn trusting_rules(values: &Value) -> impl Iterator<Item = Finding> {
+    let mut findings = Vec::new();
     visit("", values, &mut |path, value| {
         let is_list = path.rsplit('.').next().is_some_and(|key| key.starts_with("pg_hba"));
         for line in
@@ -160,11 +160,11 @@ fn trusting_rules(values: &Value) -> impl Iterator<Item = Door> {
                 let text = format!(
                     "trusts the clients of {network} without a password; use scram-sha-256"
                 );
-                doors.push((path.to_owned(), text));
+                findings.push((path.to_owned(), text));
             }
         }
     });
-    doors.into_iter()
+    findings.into_iter()
 }
 
 #[cfg(test)]
@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn each_open_door_is_named() {
+    fn each_insecure_setting_is_named() {
         for (change, mode, expected) in [
             (json!({}), 0o640, ""),
             (json!({}), 0o644, "restapi.authentication.password"),
@@ -241,8 +241,8 @@ mod tests {
             ),
         ] {
             let paths = with_file(change.clone(), mode, |local| {
-                let doors = open_doors(&local.unwrap());
-                doors.into_iter().map(|door| door.path).collect::<String>()
+                let findings = insecure_settings(&local.unwrap());
+                findings.into_iter().map(|finding| finding.path).collect::<String>()
             });
             assert_eq!(paths, expected, "{change}");
         }
