@@ -4,8 +4,8 @@
 use super::configuration_file::{
     self, LocalHost, PLACEHOLDER, PostgresqlSections, without_secrets,
 };
-use super::demo::program;
 use super::environment;
+use super::installation;
 use hathi_config as config;
 use serde_json::{Map, Value, json};
 use std::path::{Path, PathBuf};
@@ -26,8 +26,11 @@ pub struct GenerateSampleConfigArgs {
 pub fn run(args: &GenerateSampleConfigArgs) -> anyhow::Result<()> {
     // Without any variable there is nothing to merge.
     let from_environment = config::merged(None, &environment()).unwrap_or_default();
-    let sample =
-        sample(&LocalHost::detect(), program::newest_installed(Path::new("/")), from_environment);
+    let sample = sample(
+        &LocalHost::detect(),
+        installation::newest_installed(Path::new("/")),
+        from_environment,
+    );
     match &args.file {
         None => print!("{}", configuration_file::text(&without_secrets(sample).0)),
         Some(file) => {
@@ -59,7 +62,7 @@ fn sample(
         },
         "initdb": [{"encoding": "UTF8"}, "data-checksums"],
     });
-    let data_dir = program::system_data(Path::new("/")).join("main");
+    let data_dir = installation::system_data(Path::new("/")).join("main");
     let mut postgresql = json!({
         "listen": "*:5432", "connect_address": node.address_with_port(5432), "data_dir": data_dir,
         "bin_dir": bin_dir,

@@ -9,6 +9,7 @@ pub mod fence;
 pub mod generate_config;
 pub mod generate_sample_config;
 pub mod init;
+mod installation;
 mod log_format;
 mod log_queue;
 mod log_repeats;

@@ -6,6 +6,7 @@ use crate::cli::configuration_file;
 use crate::cli::demo::DemoArgs;
 use crate::cli::demo::balancer::{self, BalancerPlan};
 use crate::cli::demo::program;
+use crate::cli::installation;
 use anyhow::{Context, bail, ensure};
 use hathi_process::owner::{self, User};
 use std::net::TcpListener;
@@ -76,8 +77,8 @@ impl ClusterLayout {
     /// # Safety
     /// The process has only one thread.
     pub unsafe fn prepare(args: &DemoArgs) -> anyhow::Result<Self> {
-        let bin_dir = program::postgres_bin_dir(args.bin_dir.as_deref())?;
-        let run_as = program::run_as()?;
+        let bin_dir = installation::postgres_bin_dir(args.bin_dir.as_deref())?;
+        let run_as = installation::run_as()?;
         let ports = choose_ports(args)?;
         let haproxy = args.haproxy.then(balancer::find_haproxy).transpose()?;
         let command = program::command_line_name();

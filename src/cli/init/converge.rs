@@ -55,7 +55,7 @@ pub async fn run(args: &InitArgs, file: &Path) -> anyhow::Result<()> {
             .context("a file exists already; move it away, or choose another --cluster")?;
         check_origin(args, &node)?;
         check_settings(args, &document, file)?;
-        super::validate_file(file, &["--ignore-listen-port", "--no-connect"])
+        super::validation::validate_file(file, &["--ignore-listen-port", "--no-connect"])
             .context("nothing was changed")?;
         let present = document[EMBEDDED]["partner_addrs"].as_array().into_iter().flatten();
         let others = others.unwrap_or_else(|| {

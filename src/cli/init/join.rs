@@ -3,7 +3,7 @@
 use super::plan::{EMBEDDED, NodePlan, TlsFiles, with_port};
 use super::{InitArgs, citus, floating_address, questions, take_over};
 use crate::cli::configuration_file;
-use crate::cli::demo::program;
+use crate::cli::installation;
 use anyhow::{Context, bail, ensure};
 use hathi_config::Address;
 use hathi_ctl::console::{Console, escape_controls, shell_word};
@@ -303,7 +303,7 @@ impl Invitation {
         args: &'a InitArgs,
         directory: PathBuf,
     ) -> anyhow::Result<NodePlan<'a>> {
-        let bin_dir = program::postgres_bin_dir(args.bin_dir.as_deref())
+        let bin_dir = installation::postgres_bin_dir(args.bin_dir.as_deref())
             .context("this node needs the major version of PostgreSQL that the members have")?;
         let (address, name) = self.identify(args).await?;
         let floating = self.floating_address(args, &address).await?;
@@ -403,11 +403,11 @@ impl Invitation {
         let data_dir = if is_system {
             Path::new(WITNESS_DATA).join(&self.cluster)
         } else {
-            super::directory(args, None)?.join(format!("hathi-{}.raft", self.cluster))
+            super::args::directory(args, None)?.join(format!("hathi-{}.raft", self.cluster))
         };
         let file = args.file_of(&self.cluster)?;
         args.report.set_json_field("file", file.to_string_lossy().into());
-        super::check_absent([&file, &data_dir])?;
+        super::files::check_absent([&file, &data_dir])?;
         let own = json!(with_port(&address, args.raft_port()));
         let namespace = self.text("/namespace").unwrap_or("service");
         let text = format!(
@@ -422,7 +422,7 @@ impl Invitation {
         );
         let starts_service = questions::starts_service(args).await?;
         super::neighbours::check(&take_over::parse(&text)?, &file)?;
-        super::validate_copy(&file, None, |_| Ok(text.clone()))?;
+        super::validation::validate_copy(&file, None, |_| Ok(text.clone()))?;
         let (report, unit) = (&args.report, format!("hathi-witness@{}", self.cluster));
         let shown = shell_word(file.display());
         report.change(super::WRITE, format!("{shown}."), || {
@@ -431,7 +431,7 @@ impl Invitation {
         if starts_service {
             report.start_service(&unit)?;
         } else {
-            let start = if super::can_start(args) {
+            let start = if super::systemd::can_start(args) {
                 format!("systemctl enable --now {unit}")
             } else {
                 format!("hathi witness {shown}")

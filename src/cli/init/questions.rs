@@ -1,9 +1,10 @@
 //! Completes the options of `hathi init` by questions, and checks the answers.
 
 use super::plan::{EMBEDDED, FAST_FAILOVER_NODES, NodePlan};
-use super::{InitArgs, can_start, floating_address};
+use super::systemd::can_start;
+use super::{InitArgs, floating_address};
 use crate::cli::configuration_file::LocalHost;
-use crate::cli::demo::program;
+use crate::cli::installation;
 use anyhow::{Context, anyhow, ensure};
 use hathi_ctl::console::Console;
 use hathi_postgres::RunningServer;
@@ -22,7 +23,7 @@ pub async fn plan<'a>(
     directory: PathBuf,
     server: Option<&RunningServer>,
 ) -> anyhow::Result<NodePlan<'a>> {
-    let bin_dir = program::postgres_bin_dir(args.bin_dir.as_deref())?;
+    let bin_dir = installation::postgres_bin_dir(args.bin_dir.as_deref())?;
     let cluster =
         option_or_prompt(args, &args.cluster, "Name of the cluster", "main", parse_cluster).await?;
     let address = own_address(args).await?;

@@ -1,7 +1,8 @@
 //! The contract of each command that changes a machine: it tells whether it has changed something, also as JSON, and can
 //! do so without the change.
 
-use super::{ensure_success, systemctl};
+use super::ensure_success;
+use super::systemd::systemctl;
 use anyhow::{Context, anyhow};
 use hathi_ctl::console::{Console, escape_controls};
 use serde_json::{Map, Value, json};

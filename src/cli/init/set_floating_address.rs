@@ -10,7 +10,8 @@
 use super::floating_address::{self, ALL_ADDRESSES, Agent, KEY};
 use super::questions::NONE;
 use super::renew::{self, RenewArgs};
-use super::{Report, SYSTEM_FILES, WRITE, has_unit, neighbours, systemctl, take_over};
+use super::systemd::{has_unit, systemctl};
+use super::{Report, SYSTEM_FILES, WRITE, neighbours, take_over};
 use crate::cli::environment;
 use anyhow::{Context, bail, ensure};
 use hathi_config::{Listen, Local};

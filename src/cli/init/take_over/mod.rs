@@ -12,8 +12,13 @@
 pub mod owner;
 pub mod settings;
 
+use super::files::{check_absent, companion_files, write_companion_files};
 use super::plan::{EMBEDDED, NodePlan};
-use super::{InitArgs, READ_ONLY_FOR_THE_SERVICE, SYSTEM_SOCKETS, SYSTEM_UNITS, questions};
+use super::systemd::{
+    READ_ONLY_FOR_THE_SERVICE, SYSTEM_UNITS, can_start, mounts_drop_in, systemctl,
+};
+use super::validation::validate;
+use super::{InitArgs, SYSTEM_SOCKETS, questions};
 use crate::cli::configuration_file;
 use crate::cli::generate_config::connection::MissingPassword;
 use crate::cli::generate_config::systemd_unit;
@@ -149,7 +154,7 @@ impl Candidate {
             file.display()
         );
         if text.is_none() {
-            super::check_absent([&file.to_owned(), &plan.path(".raft")])?;
+            check_absent([&file.to_owned(), &plan.path(".raft")])?;
         }
         Ok(text.map(|text| ClusterSecret::parse(&text, &plan.cluster)).transpose()?)
     }
@@ -182,7 +187,7 @@ impl Candidate {
         let adapted = settings::adapt(parse(new_file)?, server, &plan.address, &plan.clients)?;
         let text = render(new_file, &adapted.document);
         let unit = user.and_then(|user| old_unit(server.pid, user));
-        super::validate(plan, secret, file, &text, user.map(|user| (user.uid, user.gid)))?;
+        validate(plan, secret, file, &text, user.map(|user| (user.uid, user.gid)))?;
         let report = &plan.args.report;
         self.show(report, &adapted.changes, unit.as_deref());
         if report.dry_run {
@@ -202,7 +207,7 @@ impl Candidate {
                 .with_context(again)?;
         }
         if user.is_some() && plan.args.file.is_none() && Path::new(SYSTEM_UNITS).is_dir() {
-            let mounts = super::mounts_drop_in(&[server.data_dir.clone(), plan.path(".raft")]);
+            let mounts = mounts_drop_in(&[server.data_dir.clone(), plan.path(".raft")]);
             write_drop_in(&format!("hathi@{}.service", plan.cluster), "mounts.conf", &mounts)
                 .with_context(again)?;
         }
@@ -273,12 +278,10 @@ impl Candidate {
         let owner = user.map(|user| (user.uid, user.gid));
         // After an interrupted run the server may be using the certificate.
         let is_repeated = file.symlink_metadata().is_ok();
-        let written = super::write_companion_files(plan, secret, file, text, owner)
+        let written = write_companion_files(plan, secret, file, text, owner)
             .and_then(|()| configuration_file::write(file, text, is_repeated, owner));
         if written.is_err() && !is_repeated {
-            super::companion_files(plan, file)
-                .iter()
-                .for_each(|path| configuration_file::remove(path));
+            companion_files(plan, file).iter().for_each(|path| configuration_file::remove(path));
         }
         written
     }
@@ -329,7 +332,7 @@ fn write_drop_in(unit: &str, name: &str, text: &str) -> anyhow::Result<PathBuf> 
     let written = std::fs::create_dir_all(folder).and_then(|()| std::fs::write(&file, text));
     written.with_context(|| file.display().to_string())?;
     if Path::new("/run/systemd/system").is_dir() {
-        super::systemctl(&["daemon-reload"])?;
+        systemctl(&["daemon-reload"])?;
     }
     Ok(file)
 }
@@ -348,7 +351,7 @@ fn restart_command(plan: &NodePlan<'_>) -> Command {
         command.arg(format!("--property=Before=hathi@{}.service", plan.cluster)).arg(program);
         command
     };
-    let has_scopes = super::can_start(plan.args)
+    let has_scopes = can_start(plan.args)
         && in_scope(Path::new("true")).output().is_ok_and(|output| output.status.success());
     match std::env::current_exe() {
         Ok(program) if has_scopes => in_scope(&program),
