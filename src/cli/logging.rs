@@ -222,17 +222,18 @@ impl RotatedFiles {
         Ok(Self { path, file, written, limit: log.file_size, keep: log.file_num, mode })
     }
 
+    /// Shifts the files up to the first one that is missing, and opens the log again even if that fails. So neither a
+    /// log that was moved or deleted nor a rotation that fails with each line pushes the old files out.
     fn rotate(&mut self) -> io::Result<()> {
-        let old = |n: u32| self.path.with_extension(format!("log.{n}"));
-        for n in (1..self.keep).rev() {
-            if old(n).exists() {
-                std::fs::rename(old(n), old(n + 1))?;
-            }
-        }
-        std::fs::rename(&self.path, old(1))?;
+        let name = |n: u32| match n {
+            0 => self.path.clone(),
+            _ => self.path.with_extension(format!("log.{n}")),
+        };
+        let gap = (0..self.keep).find(|n| !name(*n).exists()).unwrap_or(self.keep);
+        let shifted = (0..gap).rev().try_for_each(|n| std::fs::rename(name(n), name(n + 1)));
         self.file = append(&self.path, self.mode)?;
-        self.written = 0;
-        Ok(())
+        self.written = self.file.metadata()?.len();
+        shifted
     }
 }
 
@@ -601,5 +602,29 @@ mod tests {
         assert_eq!(read("patroni.log.1"), "line 3\n");
         assert_eq!(read("patroni.log.2"), "line 2\n");
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 3);
+    }
+
+    /// In the second case a link to a missing directory keeps the new file from being created for two lines.
+    #[test]
+    fn a_log_that_was_moved_begins_anew_and_the_old_files_stay() {
+        for failures in [0, 2] {
+            let dir = tempfile::tempdir().unwrap();
+            let path = |name: &str| dir.path().join(name);
+            let log = LogSection { file_size: 2, file_num: 3, ..LogSection::default() };
+            let mut files = RotatedFiles::open(dir.path().to_owned(), &log).unwrap();
+            let mut write = |line: &str| files.write_all(line.as_bytes()).unwrap();
+            ["a\n", "b\n", "c\n", "d\n"].into_iter().for_each(&mut write);
+            std::fs::rename(path("patroni.log"), path("moved")).unwrap();
+            if failures > 0 {
+                std::os::unix::fs::symlink(path("missing/log"), path("patroni.log")).unwrap();
+                (0..failures).for_each(|_| write("x\n"));
+                std::fs::remove_file(path("patroni.log")).unwrap();
+            }
+            write("e\n");
+            let read = |name: &str| std::fs::read_to_string(path(name)).unwrap();
+            let kept = ["", ".1", ".2", ".3"].map(|end| read(&format!("patroni.log{end}")));
+            assert_eq!(kept, ["e\n", "c\n", "b\n", "a\n"]);
+            assert_eq!(read("moved"), format!("d\n{}", "x\n".repeat(failures)));
+        }
     }
 }
