@@ -57,9 +57,33 @@ fn log_changes(before: &[Problem], now: &[Problem]) {
     let lacks =
         |list: &[Problem], problem: &Problem| list.iter().all(|other| other.kind != problem.kind);
     for Problem { kind, what, advice, .. } in now.iter().filter(|problem| lacks(before, problem)) {
-        tracing::warn!(target: "hathi::postgres", "problem ({}): {what}; {advice}", kind.as_str());
+        tracing::warn!("problem ({}): {what}; {advice}", kind.as_str());
     }
     for problem in before.iter().filter(|problem| lacks(now, problem)) {
-        tracing::info!(target: "hathi::postgres", "problem ({}) has ended", problem.kind.as_str());
+        tracing::info!("problem ({}) has ended", problem.kind.as_str());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use hathi_model::problem::ProblemKind;
+
+    /// A quieter level for the logger of PostgreSQL must not hide a dead store.
+    #[test]
+    fn problems_have_the_logger_of_the_agent() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let log = tracing_subscriber::fmt().with_ansi(false).with_writer(file.reopen().unwrap());
+        let problems = [Problem::new(ProblemKind::Dcs, "no answer")];
+        tracing::subscriber::with_default(log.finish(), || {
+            log_changes(&[], &problems);
+            log_changes(&problems, &[]);
+        });
+        let text = std::fs::read_to_string(file.path()).unwrap();
+        assert_eq!(
+            text.matches(" hathi_agent::checks::findings: problem (dcs)").count(),
+            2,
+            "{text}"
+        );
     }
 }
