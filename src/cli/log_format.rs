@@ -17,8 +17,17 @@ pub struct LogLine<'a> {
 
 /// The crates whose loggers are called `hathi::NAME` in `log.loggers` and in log lines. The names of the loggers are
 /// in users' files, so they do not follow the names of the crates, `hathi_NAME`.
-const LOGGERS: [&str; 8] =
-    ["agent", "api", "config", "ctl", "guard", "postgres", "route", "watchdog"];
+const LOGGERS: [&str; 7] = ["agent", "api", "config", "ctl", "guard", "route", "watchdog"];
+
+/// The crates and modules whose lines have another target than their path, by the beginning of that path.
+const TARGETS: &[(&str, &str)] =
+    &[("hathi_postgres", "hathi::postgres"), ("hathi_process", "hathi::postgres")];
+
+/// Returns the target by which a line gets its level and the name of its logger.
+pub fn target_of<'a>(metadata: &Metadata<'a>) -> &'a str {
+    let path = metadata.target();
+    TARGETS.iter().find(|(start, _)| path.starts_with(start)).map_or(path, |(_, target)| target)
+}
 
 /// Returns `text` with the prefix `to` in place of `from`, if one of [`LOGGERS`] follows it.
 fn replace_prefix(text: &str, from: &str, to: &str) -> Option<String> {
@@ -129,7 +138,7 @@ impl LogLine<'_> {
     pub fn value(&self, name: &str) -> Value {
         let metadata = self.metadata;
         let millis = self.time.timestamp_millis();
-        let target = metadata.target();
+        let target = target_of(metadata);
         let logger =
             || replace_prefix(target, "hathi_", "hathi::").unwrap_or_else(|| target.to_owned());
         let file = metadata.file().unwrap_or_default();

@@ -1,7 +1,7 @@
 //! Destination and format of log lines: Patroni's plain form, or JSON; stderr, or a file that is
 //! rotated.
 
-use super::log_format::{FormatTemplate, LogLine, module_path};
+use super::log_format::{FormatTemplate, LogLine, module_path, target_of};
 use super::log_queue::LogQueue;
 pub use super::log_queue::LogThread;
 use super::log_repeats::RepeatLimit;
@@ -17,8 +17,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use tracing::field::{Field, Visit};
 use tracing::level_filters::LevelFilter;
-use tracing::{Event, Level, Subscriber};
-use tracing_subscriber::filter::Targets;
+use tracing::{Event, Level, Metadata, Subscriber};
+use tracing_subscriber::filter::{FilterFn, Targets};
 use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields};
 use tracing_subscriber::registry::LookupSpan;
@@ -61,7 +61,7 @@ pub fn start_for_ctl() {
         .with_writer(io::stderr);
     let subscriber = tracing_subscriber::registry().with(lines).with(RepeatLimit::new(1));
     // This can only fail if logging was started before.
-    let _ = subscriber.with(targets(&log)).try_init();
+    let _ = subscriber.with(level_filter(&log)).try_init();
 }
 
 /// Builds the parts of a log, without a thread that writes it.
@@ -81,8 +81,8 @@ fn prepare(
         .with_ansi(false)
         .event_format(form.clone())
         .with_writer(queue.clone());
-    let (levels, handle) = reload::Layer::new(targets(log));
-    let set_levels = move |levels: Targets| handle.reload(levels).map_err(io::Error::other);
+    let (levels, handle) = reload::Layer::new(level_filter(log));
+    let set_levels = move |log: &LogSection| handle.reload(level_filter(log));
     let control = ProcessLog {
         section: Mutex::new(log.clone()),
         form,
@@ -102,8 +102,10 @@ pub struct ProcessLog {
     /// The destination for the lines from now on, until the writing thread takes it.
     next: Arc<Mutex<Option<LogSink>>>,
     queue: LogQueue,
-    set_levels: Box<dyn Fn(Targets) -> io::Result<()> + Send + Sync>,
+    set_levels: Box<SetLevels>,
 }
+
+type SetLevels = dyn Fn(&LogSection) -> Result<(), reload::Error> + Send + Sync;
 
 impl LogControl for ProcessLog {
     fn apply(&self, log: &LogSection) -> io::Result<()> {
@@ -113,7 +115,7 @@ impl LogControl for ProcessLog {
             return Ok(());
         }
         let sink = open_sink(log)?;
-        (self.set_levels)(targets(log))?;
+        (self.set_levels)(log).map_err(io::Error::other)?;
         *self.next.lock() = Some(sink);
         self.queue.set_limit(log.max_queue_size);
         let mut form = self.form.0.write();
@@ -129,6 +131,14 @@ impl LogControl for ProcessLog {
             self.form.0.write().member = member;
         }
     }
+}
+
+/// Lets a line through if its logger has that level.
+fn level_filter(log: &LogSection) -> FilterFn<impl Fn(&Metadata<'_>) -> bool + use<>> {
+    let targets = targets(log);
+    let most_verbose = log.loggers.iter().map(|(_, level)| *level).fold(log.level, Level::max);
+    FilterFn::new(move |line| targets.would_enable(target_of(line), line.level()))
+        .with_max_level_hint(most_verbose)
 }
 
 /// Levels by module: our own crates at `log.level`, libraries at warning or above, and
@@ -432,8 +442,7 @@ mod tests {
             ("hathi_agent::run", Level::DEBUG, false),
             ("hathi_agent::publisher", Level::DEBUG, true),
             ("hathi::postgres", Level::WARN, false),
-            ("hathi_postgres::server", Level::WARN, false),
-            ("hathi_postgres::server", Level::ERROR, true),
+            ("hathi::postgres", Level::ERROR, true),
             ("hathi_api::server", Level::DEBUG, true),
             ("hyper::client", Level::DEBUG, true),
             ("tonic::transport", Level::INFO, false),
@@ -441,6 +450,24 @@ mod tests {
         ] {
             assert_eq!(targets.would_enable(target, &level), is_shown, "{target} {level}");
         }
+    }
+
+    #[test]
+    fn the_crates_of_postgresql_share_one_logger() {
+        let log = |level| LogSection {
+            format: "%(name)s %(module)s %(message)s".into(),
+            loggers: vec![("patroni.postgresql".into(), level)],
+            ..LogSection::default()
+        };
+        let work = || {
+            tracing::debug!(target: "hathi_postgres_copy::clone", "a");
+            tracing::warn!(target: "hathi_process::directory_lock", "b");
+            tracing::error!(target: "hathi_postgres::observer", "c");
+            tracing::debug!(target: "hathi::step", "d");
+        };
+        let line = |text| format!("hathi::postgres postgres {text}\n");
+        assert_eq!(logged(&log(Level::DEBUG), work), ["a", "b", "c"].map(line).concat());
+        assert_eq!(logged(&log(Level::ERROR), work), line("c"));
     }
 
     /// Warnings and errors are limited, and other lines are not.
