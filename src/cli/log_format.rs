@@ -20,8 +20,11 @@ pub struct LogLine<'a> {
 const LOGGERS: [&str; 7] = ["agent", "api", "config", "ctl", "guard", "route", "watchdog"];
 
 /// The crates and modules whose lines have another target than their path, by the beginning of that path.
-const TARGETS: &[(&str, &str)] =
-    &[("hathi_postgres", "hathi::postgres"), ("hathi_process", "hathi::postgres")];
+const TARGETS: &[(&str, &str)] = &[
+    ("hathi_postgres", "hathi::postgres"),
+    ("hathi_process", "hathi::postgres"),
+    ("hathi_raft::bootstrap", "hathi_raft::formation"),
+];
 
 /// Returns the target by which a line gets its level and the name of its logger.
 pub fn target_of<'a>(metadata: &Metadata<'a>) -> &'a str {

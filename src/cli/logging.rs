@@ -511,10 +511,11 @@ mod tests {
             tracing::warn!(target: "hathi_watchdog", "");
             tracing::warn!(target: "hathi::postgres", "");
             tracing::warn!(target: "hathi_raft::node", "");
+            tracing::warn!(target: "hathi_raft::bootstrap", "");
         });
         assert_eq!(
             lines,
-            "hathi::api::server\nhathi::watchdog\nhathi::postgres\nhathi_raft::node\n"
+            "hathi::api::server\nhathi::watchdog\nhathi::postgres\nhathi_raft::node\nhathi_raft::formation\n"
         );
     }
 

@@ -25,6 +25,8 @@ impl Timing {
     pub const PATRONIS_SHORTEST_TTL: u32 = 20;
     /// The minimum for `ttl`, in seconds, in a cluster whose members all run hathi.
     pub const SHORTEST_TTL: u32 = 3;
+    /// The minimum for `fast_failover_timeout`, in milliseconds.
+    pub const SHORTEST_FAST_FAILOVER_MS: u64 = 500;
 
     /// The values in force for this configuration if some members may run Patroni. First each value
     /// is raised to its minimum; then `loop_wait` and `retry_timeout` are reduced until one cycle

@@ -196,30 +196,30 @@ impl KubernetesStore {
 
     /// Returns the other Pods that have the leader's label while this member leads, each with the change that removes
     /// it. It makes no request unless there is one.
-    async fn read_rivals(&self, by: Deadline) -> Result<Vec<(String, Value)>, DcsError> {
-        let rivals = self.cache.select_pods(|name, pod| {
+    async fn read_mislabelled(&self, by: Deadline) -> Result<Vec<(String, Value)>, DcsError> {
+        let mislabelled = self.cache.select_pods(|name, pod| {
             let labels = without_leader_labels(&self.config, pod);
             // A Pod that has changed since may be that of a new leader.
             let change = || json!({"labels": labels, "resourceVersion": pod.version.to_string()});
             (name != self.me.as_str() && !labels.is_empty()).then(|| (name.to_owned(), change()))
         });
-        if !rivals.is_empty() && self.leads() {
-            // The rival may be this member's successor. So the lock is read after the Pods.
+        if !mislabelled.is_empty() && self.leads() {
+            // That Pod may be this member's successor. So the lock is read after the Pods.
             self.get(ClusterObject::Leader, false, by).await?;
         }
-        Ok(if self.leads() { rivals } else { Vec::new() })
+        Ok(if self.leads() { mislabelled } else { Vec::new() })
     }
 
-    /// Makes the changes of [`Self::read_rivals`]. A missing right is no error, because it must not cost this member
+    /// Makes the changes of [`Self::read_mislabelled`]. A missing right is no error: it must not cost this member
     /// its record.
     async fn remove_leader_labels(
         &self,
-        mut rivals: Vec<(String, Value)>,
+        mut mislabelled: Vec<(String, Value)>,
         by: Deadline,
     ) -> Result<(), DcsError> {
         let mut refusal = None;
         // Each attempt has a request, so the deadline ends the loop.
-        while let Some((name, change)) = rivals.pop() {
+        while let Some((name, change)) = mislabelled.pop() {
             match self.patch_pod_metadata(&name, change, by).await {
                 Ok(WriteResult::Written(_)) => {
                     tracing::info!("the Pod {name} no longer has the label of the leader");
@@ -227,7 +227,7 @@ impl KubernetesStore {
                 Ok(WriteResult::Absent { .. }) => {}
                 Ok(WriteResult::Conflict { .. }) => {
                     self.list(ObjectKind::Pods, by).await?;
-                    rivals = self.read_rivals(by).await?;
+                    mislabelled = self.read_mislabelled(by).await?;
                 }
                 Err(DcsError::Refused { why, .. }) => {
                     refusal = Some(format!("the Pod {name} keeps the label of the leader: {why}"));
@@ -287,9 +287,9 @@ impl Records for KubernetesStore {
     /// Writes this member's Pod. The leader also takes its label from every other Pod, because a member that is dead or
     /// cut off cannot withdraw it, and the Service would lead to both.
     async fn set_member(&self, value: String, by: Deadline) -> Result<(), DcsError> {
-        let rivals = self.read_rivals(by).await?;
+        let mislabelled = self.read_mislabelled(by).await?;
         let (written, removed) =
-            tokio::join!(self.write_own_pod(value, by), self.remove_leader_labels(rivals, by));
+            tokio::join!(self.write_own_pod(value, by), self.remove_leader_labels(mislabelled, by));
         written?;
         self.ensure_service(by).await;
         removed

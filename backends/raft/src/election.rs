@@ -4,8 +4,8 @@
 //! the member asks the others whether they hear a leader (the pre-vote, which openraft 0.9 lacks). It stands
 //! only if a majority hears none. So a member that was cut off comes back without replacing the leader.
 
+use crate::bootstrap;
 use crate::config::LEADER_LEASE_MS;
-use crate::formation;
 use crate::network::Link;
 use crate::node::{LeaderHeartbeat, RaftNode, VotingPhase};
 use crate::rpc::{PeerRequest, PeerResponse};
@@ -230,7 +230,7 @@ pub(crate) fn handle_lost_connection(node: &RaftNode, peer: u64) {
 
 /// True if this member may vote, and a candidate whose log ends at `last` has all its entries.
 pub(crate) fn accepts_log(node: &RaftNode, last: Option<LogId>) -> bool {
-    formation::may_vote_for(node, last) && last >= node.log.last_log_id()
+    bootstrap::may_vote_for(node, last) && last >= node.log.last_log_id()
 }
 
 /// Notes a request for this member's vote, before the engine has it.

@@ -12,7 +12,7 @@ use crate::node::{RaftNode, VotingPhase};
 use crate::roster::{ROSTER_KEY, Removal, Roster, Seat, unix_seconds};
 use crate::rpc::{Applicant, Envelope, PeerRequest, PeerResponse, TWO_STORES};
 use crate::state_machine::{Condition, Reply, StateOperation};
-use crate::{election, formation};
+use crate::{bootstrap, election};
 use hathi_dcs::{Millis, StoreServer, Voters, boottime, json};
 use openraft::{BasicNode, ChangeMembers};
 use std::collections::BTreeSet;
@@ -108,7 +108,7 @@ pub(crate) async fn apply_for_seat(node: &RaftNode) {
             let _ = admit(node, node.id, &own).await;
         } else {
             // Only the leader acts, and it may have joined after this member first asked.
-            formation::refresh_contacts(node).await;
+            bootstrap::refresh_contacts(node).await;
             // The others learn the address, without which there may be no election.
             let mut contacts = node.sightings.lock().contacts.clone();
             contacts.extend(node.other_members().iter().map(|(_, peer)| peer.addr().to_owned()));

@@ -1,5 +1,5 @@
-//! The direct links to the other members, and what is known of each. `Link::request`, in the module `relay`, also takes
-//! a detour.
+//! The direct links to the other members, and what is known of each. `Link::request`, in the module `relay`, also sends
+//! through a relay.
 
 use crate::rpc::{Caller, Envelope, Peer, PeerRequest, PeerResponse, TWO_STORES};
 use crate::wire::WireError;
@@ -30,8 +30,8 @@ struct Shared {
     addresses: Mutex<HashMap<u64, String>>,
     acks: Mutex<HashMap<u64, Millis>>,
     routes: Mutex<HashMap<u64, Arc<Route>>>,
-    /// The places of the requests that this member passes on for others.
-    relay_places: Semaphore,
+    /// The permits for the requests that this member passes on for others.
+    relay_permits: Semaphore,
     /// The source of the membership. It is set once the engine runs.
     metrics: OnceLock<watch::Receiver<RaftServerMetrics<u64, BasicNode>>>,
     /// Set when another member answers that this one was removed.
@@ -40,7 +40,7 @@ struct Shared {
 
 /// A member that has offered to relay.
 #[derive(Clone, Debug)]
-pub(crate) struct Detour {
+pub(crate) struct RelayRoute {
     pub(crate) relay: u64,
     pub(crate) addr: String,
     /// The end of the offer, on the relay's clock.
@@ -49,8 +49,8 @@ pub(crate) struct Detour {
 
 /// The result of the last search.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Finding {
-    pub(crate) detour: Option<Detour>,
+pub(crate) struct SearchResult {
+    pub(crate) via: Option<RelayRoute>,
     /// A request that has asked before this time needs no search of its own.
     pub(crate) valid_until: Millis,
 }
@@ -58,7 +58,7 @@ pub(crate) struct Finding {
 /// What is known of the way to one member.
 #[derive(Default)]
 pub(crate) struct Route {
-    pub(crate) finding: Mutex<Finding>,
+    pub(crate) last_search: Mutex<SearchResult>,
     /// Allows one search at a time.
     pub(crate) search: tokio::sync::Mutex<()>,
 }
@@ -150,7 +150,7 @@ impl Network {
             addresses: Mutex::default(),
             acks: Mutex::default(),
             routes: Mutex::default(),
-            relay_places: Semaphore::new(MAX_RELAYED),
+            relay_permits: Semaphore::new(MAX_RELAYED),
             metrics: OnceLock::new(),
             removal: watch::Sender::new(None),
         }))
@@ -184,8 +184,8 @@ impl Network {
         Duration::from_millis(self.0.caller.timeout_ms)
     }
 
-    pub(crate) fn relay_places(&self) -> &Semaphore {
-        &self.0.relay_places
+    pub(crate) fn relay_permits(&self) -> &Semaphore {
+        &self.0.relay_permits
     }
 
     pub(crate) fn follow_membership(

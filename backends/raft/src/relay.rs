@@ -4,31 +4,37 @@
 //!  sender ──────────────── ✕ ────────────────► receiver
 //!     └── Reaches, Relay ──► any other member ── Ping, Relayed ──┘
 //! ```
-//! This lies below all requests between members. So the leader's entries and heartbeats take the same detour as the
+//! This lies below all requests between members. So the leader's entries and heartbeats take the same route as the
 //! writes of the member, whose copy stays current, and which has no reason to stand for election.
 //!
 //! Each hop is an ordinary connection with its own TLS and credentials, and the receiver checks the first sender as if it
 //! had called itself. A relay sends only over its own link, so a request takes two hops at most. A request may arrive
 //! both ways, as any request may be repeated.
 
-use crate::network::{Detour, Finding, Link, Network, Route};
+use crate::network::{Link, Network, RelayRoute, Route, SearchResult};
 use crate::rpc::{PeerRequest, PeerResponse, RelayedRequest};
 use crate::wire::WireError;
 use futures::stream::{FuturesUnordered, StreamExt};
-use hathi_dcs::{Millis, boottime};
+use hathi_dcs::{Millis, Timing, boottime};
 use std::time::Duration;
 use tokio::time::timeout;
 
-/// Time without an answer after which a detour is looked for. A primary must have rewritten its lock within three
-/// fifths of `fast_failover_timeout`, and the store's leader needs this time once more for the way back.
+/// Time without an answer after which a relay is looked for.
 const SUSPICION_DELAY: Duration = Duration::from_millis(60);
 /// Time limit for one search.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(1);
-/// Time for which a detour is used before the direct link is tried again, milliseconds.
-const DETOUR_MS: u64 = 1_000;
+/// Time for which a relay is used before the direct link is tried again, milliseconds.
+const RELAY_ROUTE_MS: u64 = 1_000;
 /// Time for which a relay honours its offer, milliseconds. A relay that has stood still for longer must not pass on a
 /// command that the store no longer remembers.
 const OFFER_MS: u64 = 5_000;
+
+// A primary must have rewritten its lock within three fifths of `fast_failover_timeout`. It waits for the delay once on
+// the way to the store's leader, and that leader once more on the way back.
+const _: () =
+    assert!(2 * SUSPICION_DELAY.as_millis() < Timing::SHORTEST_FAST_FAILOVER_MS as u128 * 3 / 5);
+// An offer must outlast the search that has found it, and the whole use of its route.
+const _: () = assert!(SEARCH_TIMEOUT.as_millis() + (RELAY_ROUTE_MS as u128) < OFFER_MS as u128);
 
 impl Link {
     /// Sends a request, through another member if the direct link is broken.
@@ -52,9 +58,9 @@ impl Route {
         ask: PeerRequest,
         limit: Duration,
     ) -> Result<PeerResponse, WireError> {
-        if self.finding.lock().detour.is_some() {
-            return match self.find_detour(link, to).await {
-                Some(detour) => self.send_around(link, detour, ask, limit).await,
+        if self.last_search.lock().via.is_some() {
+            return match self.find_relay(link, to).await {
+                Some(via) => self.send_relayed(link, via, ask, limit).await,
                 None => link.send(ask, limit).await,
             };
         }
@@ -62,8 +68,8 @@ impl Route {
         let mut direct = std::pin::pin!(link.send(ask.clone(), limit));
         let mut relayed = std::pin::pin!(async {
             let _ = timeout(SUSPICION_DELAY, has_failed.notified()).await;
-            let detour = self.find_detour(link, to).await?;
-            self.send_around(link, detour, ask, limit).await.ok()
+            let via = self.find_relay(link, to).await?;
+            self.send_relayed(link, via, ask, limit).await.ok()
         });
         tokio::select! {
             biased;
@@ -83,54 +89,54 @@ impl Route {
     }
 
     /// Returns a member that reaches `to`. `None`: the direct link works, or no member reaches it.
-    async fn find_detour(&self, link: &Link, to: u64) -> Option<Detour> {
+    async fn find_relay(&self, link: &Link, to: u64) -> Option<RelayRoute> {
         let asked_at = boottime();
         let _search = self.search.lock().await;
-        let known = self.finding.lock().clone();
+        let known = self.last_search.lock().clone();
         if asked_at < known.valid_until {
-            return known.detour;
+            return known.via;
         }
-        let detour = search(link, to).await;
-        if let (None, Some(detour)) = (&known.detour, &detour) {
-            tracing::info!("raft: member {} is reached through {}", link.addr(), detour.addr);
+        let via = search(link, to).await;
+        if let (None, Some(via)) = (&known.via, &via) {
+            tracing::info!("raft: member {} is reached through {}", link.addr(), via.addr);
         }
-        let valid_until = boottime().plus(if detour.is_some() { DETOUR_MS } else { 0 });
-        *self.finding.lock() = Finding { detour: detour.clone(), valid_until };
-        detour
+        let valid_until = boottime().plus(if via.is_some() { RELAY_ROUTE_MS } else { 0 });
+        *self.last_search.lock() = SearchResult { via: via.clone(), valid_until };
+        via
     }
 
-    async fn send_around(
+    async fn send_relayed(
         &self,
         link: &Link,
-        detour: Detour,
+        via: RelayRoute,
         ask: PeerRequest,
         limit: Duration,
     ) -> Result<PeerResponse, WireError> {
         let network = link.network();
         let (addr, to_addr) = (network.own_addr().to_owned(), link.addr().to_owned());
         let request = Box::new(RelayedRequest { envelope: link.envelope(), addr, to_addr, ask });
-        let relay = network.link(detour.relay, &detour.addr);
-        let error = match relay.send(PeerRequest::Relay(detour.offer, request), limit).await {
+        let relay = network.link(via.relay, &via.addr);
+        let error = match relay.send(PeerRequest::Relay(via.offer, request), limit).await {
             Ok(PeerResponse::Relayed(response)) => return link.accept(*response),
-            Ok(PeerResponse::No(why)) => WireError::Io(format!("through {}: {why}", detour.addr)),
+            Ok(PeerResponse::No(why)) => WireError::Io(format!("through {}: {why}", via.addr)),
             Ok(_) => WireError::Malformed,
             Err(error) => error,
         };
-        self.finding.lock().valid_until = Millis::default();
+        self.last_search.lock().valid_until = Millis::default();
         Err(error)
     }
 }
 
 /// Asks `to` itself and all other members at once. The first sign of `to` decides, so a member that is merely slow is not
 /// asked twice.
-async fn search(link: &Link, to: u64) -> Option<Detour> {
+async fn search(link: &Link, to: u64) -> Option<RelayRoute> {
     let others = link.network().other_members().into_iter().filter(|(id, _)| *id != to);
     let mut offers: FuturesUnordered<_> = others
         .map(|(relay, peer)| async move {
             match peer.send(PeerRequest::Reaches(to, link.addr().to_owned()), SEARCH_TIMEOUT).await
             {
                 Ok(PeerResponse::Reaches(offer)) => {
-                    Some(Detour { relay, addr: peer.addr().to_owned(), offer })
+                    Some(RelayRoute { relay, addr: peer.addr().to_owned(), offer })
                 }
                 Ok(_) | Err(_) => None,
             }
@@ -138,15 +144,15 @@ async fn search(link: &Link, to: u64) -> Option<Detour> {
         .collect();
     let first_offer = async {
         loop {
-            if let Some(detour) = offers.next().await? {
-                return Some(detour);
+            if let Some(via) = offers.next().await? {
+                return Some(via);
             }
         }
     };
     tokio::select! {
         biased;
         Ok(_) = link.send(PeerRequest::Ping, SEARCH_TIMEOUT) => None,
-        detour = first_offer => detour,
+        via = first_offer => via,
     }
 }
 
@@ -186,7 +192,8 @@ async fn send_directly(
     ask: PeerRequest,
     limit: Duration,
 ) -> Result<PeerResponse, String> {
-    let _place = network.relay_places().try_acquire().map_err(|_| "it relays too many requests")?;
+    let _permit =
+        network.relay_permits().try_acquire().map_err(|_| "it relays too many requests")?;
     let receiver = network
         .other_members()
         .into_iter()

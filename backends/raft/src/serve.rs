@@ -9,7 +9,7 @@ use crate::rpc::{
 };
 use crate::types::{AppendReply, VoteReply};
 use crate::wire::{self, Conn, Hello, WireError};
-use crate::{client_requests, election, formation, leader_check, membership, relay};
+use crate::{bootstrap, client_requests, election, leader_check, membership, relay};
 use hathi_dcs::boottime;
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
@@ -189,7 +189,7 @@ async fn serve_peer(node: Arc<RaftNode>, addr: Arc<str>, mut conn: Conn) -> Wire
                 let inline_response = match &ask {
                     None => Some(PeerResponse::No("this member does not know the request".to_owned())),
                     // The sender of this request does not know its own ID yet.
-                    Some(PeerRequest::Who) => Some(formation::describe_cluster(&node, &addr)),
+                    Some(PeerRequest::Who) => Some(bootstrap::describe_cluster(&node, &addr)),
                     Some(ask) => membership::refuse_request(&node, envelope, &addr)
                         .or_else(|| handle_heartbeat(&node, envelope, ask)),
                 };
@@ -269,7 +269,7 @@ async fn handle_request(
     let from = envelope.from;
     match ask {
         PeerRequest::Append(append) => {
-            if let Err(why) = formation::may_follow(node, &append.vote) {
+            if let Err(why) = bootstrap::may_follow(node, &append.vote) {
                 return PeerResponse::No(why);
             }
             let (vote, commit) = (append.vote, append.leader_commit);
@@ -281,14 +281,14 @@ async fn handle_request(
                         node.adopt_store_id(envelope.store_id);
                     }
                     if matches!(reply, AppendReply::Success | AppendReply::PartialSuccess(_)) {
-                        formation::finish_rejoin_if_caught_up(node, &vote, commit);
+                        bootstrap::finish_rejoin_if_caught_up(node, &vote, commit);
                     }
                     PeerResponse::Append(reply)
                 }
             }
         }
         PeerRequest::Chunk(chunk) => {
-            if let Err(why) = formation::may_follow(node, &chunk.vote) {
+            if let Err(why) = bootstrap::may_follow(node, &chunk.vote) {
                 return PeerResponse::No(why);
             }
             match node.engine.install_snapshot(chunk).await {
@@ -299,7 +299,7 @@ async fn handle_request(
                 }
             }
         }
-        PeerRequest::Vote(vote) if !formation::may_vote_for(node, vote.last_log_id) => {
+        PeerRequest::Vote(vote) if !bootstrap::may_vote_for(node, vote.last_log_id) => {
             let own_vote = node.log.vote().unwrap_or_default();
             PeerResponse::Vote(VoteReply::new(own_vote, node.log.last_log_id(), false))
         }

@@ -11,7 +11,7 @@ use crate::node::{LeaderHeartbeat, OwnLeaderKey, RaftNode, Sightings, VotingPhas
 use crate::rpc::Caller;
 use crate::state_storage::{StateEvent, StateStorage};
 use crate::types::Engine;
-use crate::{election, formation, membership, recovery, serve, wire};
+use crate::{bootstrap, election, membership, recovery, serve, wire};
 use hathi_dcs::{BoottimeTimer, boottime};
 use parking_lot::Mutex;
 use std::sync::Arc;
@@ -35,8 +35,8 @@ impl RaftNode {
         let state = StateStorage::open(&data.path, events)?;
         let recovered = recovery::finish(&config, &mut identity, &state, &mut log).await;
         recovered.map_err(|why| StartError::data_dir(&data.path, why))?;
-        let is_loss_accepted = formation::take_accepted_loss(&data.path);
-        formation::check_files_fit(
+        let is_loss_accepted = bootstrap::take_accepted_loss(&data.path);
+        bootstrap::check_files_fit(
             &data.path,
             &log,
             &state,
@@ -78,7 +78,7 @@ impl RaftNode {
             ..openraft::Config::default()
         };
         let engine_config = engine_config.validate().map_err(|error| failed(&error))?;
-        let phase = formation::initial_phase(&data.path, &log);
+        let phase = bootstrap::initial_phase(&data.path, &log);
         if matches!(phase, VotingPhase::LogInDoubt { .. }) || is_loss_accepted {
             // As the leader, this member would write other entries in the place of those that it has lost.
             log.resign_leadership(id);
@@ -136,9 +136,9 @@ impl RaftNode {
         hathi_tasks::spawn(serve::accept(node.clone(), listener));
         let member = node.clone();
         hathi_tasks::spawn(async move {
-            formation::form_or_wait(&member).await;
+            bootstrap::bootstrap_or_wait(&member).await;
             tokio::join!(
-                formation::resolve_log_in_doubt(&member),
+                bootstrap::resolve_log_in_doubt(&member),
                 membership::apply_for_seat(&member)
             );
         });

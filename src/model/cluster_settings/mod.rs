@@ -206,7 +206,7 @@ settings! {
         }
         /// Milliseconds of silence after which a primary counts as dead. Below the range a round is shorter than a
         /// busy machine needs for an answer, and above it the lease is as quick.
-        fast_failover_timeout_ms: u64 = milliseconds(500..=10_000) {
+        fast_failover_timeout_ms: u64 = milliseconds(Timing::SHORTEST_FAST_FAILOVER_MS..=10_000) {
             "fast_failover_timeout" = 1 =>
                 "seconds, with fractions | | at once | The silence after which a primary counts as dead, from 0.5 to \
                  10. | no such key.";

@@ -54,7 +54,7 @@ async fn the_longer_log_wins_without_a_report() {
     group.cut_off(reporter, true);
     let store = group.store(leader, "b", Timing::default());
     store.write_status(&status(7), Expect::Anything, soon()).await.expect("two of three");
-    // A crash also ends the requests that are looking for a detour.
+    // A crash also ends the requests that are looking for a relay.
     group.kill(leader).await;
     group.cut_link(reporter, other, false);
     assert_eq!(read_while_reporting(&group, leader, &[reporter]).await, status(7));

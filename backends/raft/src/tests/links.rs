@@ -48,7 +48,7 @@ async fn works_around_a_broken_link() -> bool {
     let client = crate::connect(config, scope()).expect("a client");
     assert_eq!(client.load(Freshness::Latest, soon()).await.expect("read").status, status(7));
     let is_undisturbed = group.leader_now() == Some(leader) && group.term(cut) == term;
-    // The detour ends with the repair, also if its member is gone.
+    // The direct link is used again after the repair, also if the relay is gone.
     group.cut_link(cut, leader, false);
     group.kill((leader + 2) % 3).await;
     store.rewrite_leader(soon()).await.expect("directly");

@@ -355,7 +355,7 @@ impl Round {
 
 /// Runs until this member knows whether it begins a cluster, or which leaders it may follow. Never returns if the
 /// member has to start again under another ID.
-pub(crate) async fn form_or_wait(node: &RaftNode) {
+pub(crate) async fn bootstrap_or_wait(node: &RaftNode) {
     // A member without partners has only the calls to go by, so it waits for a heartbeat, too.
     let heartbeat_ms =
         if node.config.partner_addrs.is_empty() { node.config.append_entries_period_ms } else { 0 };
