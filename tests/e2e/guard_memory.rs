@@ -4,7 +4,7 @@ use hathi_dcs::boottime;
 use hathi_guard::GuardClient;
 use hathi_model::ports::Fence;
 use hathi_postgres::PostgresSettings;
-use hathi_postgres::settings::spawn;
+use hathi_postgres::spawn;
 use hathi_process::ProcessId;
 use hathi_process::{kill, stat};
 use hathi_test_support::process::ends_with_its_parent;

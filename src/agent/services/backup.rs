@@ -19,7 +19,7 @@ use hathi_model::operation::{Operations, UpdateError};
 use hathi_model::problem::Problem;
 use hathi_postgres::data_dir::blocking::run_blocking_until;
 use hathi_postgres::repository::{self, BackupError, Wanted, verification};
-use hathi_postgres::settings::subprocess::{GRACE_PERIOD, run_tethered};
+use hathi_postgres::subprocess::{GRACE_PERIOD, run_tethered};
 use hathi_postgres::{LocalPostgres, PostgresSettings};
 use std::sync::Arc;
 use std::time::Duration;

@@ -27,12 +27,12 @@ use hathi_postgres_data_dir::{
     left_behind, old_data, replaced_data, stray_files, unfinished_copy, upgraded_data, wal_dir,
     wal_link,
 };
+use hathi_postgres_programs::subprocess::{LastProgress, SubprocessOptions, command_line};
 use hathi_postgres_server::config_files::ConfigFiles;
 use hathi_postgres_server::directory::DataDirectory;
 use hathi_postgres_server::sql::replication_protocol::ReplicationConnection;
 use hathi_postgres_server::state::{ServerState, role_on_disk};
 use hathi_postgres_server::supervisor::Supervisor;
-use hathi_postgres_settings::subprocess::{LastProgress, SubprocessOptions, command_line};
 use hathi_postgres_settings::{PostgresSettings, ReplicaMethod};
 use std::path::Path;
 use std::sync::Arc;

@@ -13,9 +13,9 @@ use hathi_postgres_data_dir::blocking::{run_blocking, run_blocking_until};
 use hathi_postgres_data_dir::delta_stage::Stage;
 use hathi_postgres_data_dir::disk_space::copied_bytes;
 use hathi_postgres_data_dir::{old_data, replaced_data, second_copy};
+use hathi_postgres_programs::subprocess::{LastProgress, SubprocessOptions};
 use hathi_postgres_server::sql::remote::connect_to_member;
 use hathi_postgres_settings::preflight::release;
-use hathi_postgres_settings::subprocess::{LastProgress, SubprocessOptions};
 use tokio::process::Command;
 
 const OPERATION: &str = "checking the source";

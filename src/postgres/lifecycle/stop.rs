@@ -6,6 +6,7 @@ use hathi_dcs::{Deadline, Millis, State, boottime};
 use hathi_model::effects::{AbandonedReceivers, StopMode, StopProgress, StopRequest};
 use hathi_model::observation::ControlState;
 use hathi_postgres_data_dir::blocking::run_blocking;
+use hathi_postgres_programs::subprocess::SubprocessOptions;
 use hathi_postgres_server::callbacks::{CallbackAction, CallbackRunner};
 use hathi_postgres_server::directory::DataDirectory;
 use hathi_postgres_server::monitor::Monitor;
@@ -13,7 +14,6 @@ use hathi_postgres_server::state::ServerState;
 use hathi_postgres_server::stop_watcher::{StopPhase, StopWatcher, TOLERATED_DELAY_MS};
 use hathi_postgres_server::supervisor::{PostmasterHooks, Supervisor, wait_for_exit};
 use hathi_postgres_server::waldump::announced_position;
-use hathi_postgres_settings::subprocess::SubprocessOptions;
 use hathi_process::{
     PidFile, Postmaster, ProcessId, children, descendants, is_auxiliary, is_one_of, title,
 };

@@ -5,9 +5,9 @@ use hathi_dcs::{Deadline, Role, State};
 use hathi_model::effects::{PgError, StartOutcome};
 use hathi_pgclient::session::ConnectTarget;
 use hathi_postgres_data_dir::blocking::run_blocking;
+use hathi_postgres_programs::subprocess::{CancelSwitch, SubprocessOptions};
 use hathi_postgres_server::state::role_on_disk;
 use hathi_postgres_settings::postgresql_conf::RecoverySettings;
-use hathi_postgres_settings::subprocess::{CancelSwitch, SubprocessOptions};
 use hathi_process::PidFile;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -32,7 +32,7 @@ impl LocalPostgres {
         command: &str,
         by: Deadline,
     ) -> Result<(), PgError> {
-        let command = hathi_postgres_settings::subprocess::command_line(what, command)?;
+        let command = hathi_postgres_programs::subprocess::command_line(what, command)?;
         SubprocessOptions::new(what).by(by).run_script(command).await
     }
 

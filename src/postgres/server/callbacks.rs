@@ -12,7 +12,7 @@ use crate::state::ServerState;
 use hathi_dcs::{Deadline, Role};
 use hathi_model::effects::PgError;
 use hathi_model::problem::{Problem, ProblemKind};
-use hathi_postgres_settings::subprocess::{SubprocessOptions, command_line};
+use hathi_postgres_programs::subprocess::{SubprocessOptions, command_line};
 use hathi_process::{ProcessId, descendants, kill};
 use parking_lot::Mutex;
 use rustix::process::Signal;

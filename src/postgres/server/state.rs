@@ -2,8 +2,8 @@
 
 use hathi_dcs::{Millis, Role, State, boottime};
 use hathi_model::problem::{Problem, ProblemKind};
+use hathi_postgres_programs::subprocess::CancelSwitch;
 use hathi_postgres_settings::active_settings::ActiveSettings;
-use hathi_postgres_settings::subprocess::CancelSwitch;
 use hathi_postgres_settings::{PostgresSettings, role_of_settings};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;

@@ -4,8 +4,8 @@ use hathi_dcs::{Deadline, Lsn, Timeline};
 use hathi_model::effects::PgError;
 use hathi_postgres_data_dir::blocking::run_blocking;
 use hathi_postgres_formats::wal_record::position_before_shutdown;
+use hathi_postgres_programs::subprocess::SubprocessOptions;
 use hathi_postgres_settings::PostgresSettings;
-use hathi_postgres_settings::subprocess::SubprocessOptions;
 
 /// One line of the output of `pg_waldump`.
 #[derive(Clone, Debug, PartialEq, Eq)]

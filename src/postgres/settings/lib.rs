@@ -1,4 +1,4 @@
-//! The settings of the local PostgreSQL, the text of the files that are made of them, and the running of its programs.
+//! The settings of the local PostgreSQL, and the text of the files that are made of them.
 
 pub mod active_settings;
 pub mod auto_conf;
@@ -11,16 +11,13 @@ pub mod known_passwords;
 pub mod last_start;
 pub mod listen_addresses;
 pub mod member_lines;
-mod missing_resources;
+pub mod missing_resources;
 pub mod modes;
-pub mod parameter_check;
 pub mod postgresql_conf;
 pub mod preflight;
 pub mod programs;
 pub mod protections;
-pub mod spawn;
 pub mod start_requirements;
-pub mod subprocess;
 pub mod targets;
 
 pub use hathi_config::{BootstrapMethod, CustomBootstrap, ReplicaMethod, ToolOption};

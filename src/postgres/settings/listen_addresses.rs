@@ -2,7 +2,7 @@
 //! configured. So the agent connects to these, and not to the configured ones.
 
 use crate::PostgresSettings;
-use crate::spawn::parse_options;
+use hathi_postgres_formats::postmaster_opts::parse_options;
 use hathi_process::{PidFile, ProcessId};
 use std::path::Path;
 

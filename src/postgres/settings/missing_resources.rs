@@ -4,9 +4,9 @@
 
 use hathi_config::{BaseUnit, integer};
 use hathi_dcs::is_on;
+use hathi_postgres_programs::probes::missing_program;
 use serde_json::Value;
 use std::path::Path;
-use std::process::{Command, Stdio};
 
 const PAGE_BYTES: u64 = 8192;
 
@@ -33,16 +33,6 @@ pub fn find(
     }
     missing.extend(memory(value_of));
     missing
-}
-
-/// Returns the first word of a shell command, if it is a plain one that the shell does not know. Blocks.
-fn missing_program(data_dir: &Path, command: &str) -> Option<String> {
-    let word = command.split_whitespace().next()?;
-    let is_plain = word.chars().all(|c| c.is_ascii_alphanumeric() || "_./-".contains(c));
-    let mut shell = Command::new("/bin/sh");
-    shell.args(["-c", "command -v -- \"$1\"", "sh", word]).current_dir(data_dir);
-    (is_plain && !shell.stdin(Stdio::null()).output().ok()?.status.success())
-        .then(|| word.to_owned())
 }
 
 /// Like [`find`], for memory alone.

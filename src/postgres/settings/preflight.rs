@@ -6,6 +6,7 @@ use crate::last_start::AccessFile;
 use crate::{PostgresSettings, start_requirements};
 use hathi_postgres_data_dir::{major_version, old_data, unfinished_copy};
 use hathi_postgres_formats::hba::{self, HbaClient, HbaVerdict};
+use hathi_postgres_programs::probes::{major_of, version};
 use rustix::fs::{Access, access};
 use std::net::{IpAddr, SocketAddr, TcpListener};
 use std::os::unix::fs::MetadataExt;
@@ -130,9 +131,8 @@ fn check_programs(settings: &PostgresSettings) -> Result<(), String> {
 /// The program cannot be run, or its version is not supported.
 pub fn release(settings: &PostgresSettings) -> Result<u32, String> {
     let binary = settings.binary("postgres");
-    let output = std::process::Command::new(&binary).arg("--version").output();
-    let output = output.map_err(|why| format!("{} cannot be run: {why}", binary.display()))?;
-    let text = String::from_utf8_lossy(&output.stdout);
+    let text =
+        version(&binary).map_err(|why| format!("{} cannot be run: {why}", binary.display()))?;
     let Some(major) = major_of(&text) else {
         return Err(format!("{} --version says {:?}", binary.display(), text.trim()));
     };
@@ -144,14 +144,6 @@ pub fn release(settings: &PostgresSettings) -> Result<u32, String> {
         ));
     }
     Ok(major)
-}
-
-/// Parses versions such as `postgres (PostgreSQL) 15.18 (Debian …)` and `17beta1`. Products that are made of
-/// PostgreSQL have the same numbers, and another name in the brackets.
-pub fn major_of(version: &str) -> Option<u32> {
-    let (_, rest) = version.split_once(") ")?;
-    let digits: String = rest.chars().take_while(char::is_ascii_digit).collect();
-    digits.parse().ok()
 }
 
 fn check_data_dir(settings: &PostgresSettings) -> Result<(), String> {
@@ -227,20 +219,6 @@ fn check_port(settings: &PostgresSettings) -> Result<(), String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn versions_are_read() {
-        for (text, major) in [
-            ("postgres (PostgreSQL) 15.18 (Debian 15.18-0+deb12u1)\n", Some(15)),
-            ("postgres (PostgreSQL) 17beta1", Some(17)),
-            ("edb-postgres (EnterpriseDB) 16.4.1\n", Some(16)),
-            ("postgres (PostgreSQL) 14.7 - Percona Distribution\n", Some(14)),
-            ("postgres (PostgreSQL) devel", None),
-            ("", None),
-        ] {
-            assert_eq!(major_of(text), major, "{text}");
-        }
-    }
 
     #[test]
     fn a_directory_is_no_passfile() {

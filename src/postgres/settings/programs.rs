@@ -1,13 +1,13 @@
 //! Finds the programs of a major version, so that no file has to be edited after an upgrade. All of it blocks on the disk.
 
 use crate::PostgresSettings;
-use crate::preflight::major_of;
 use hathi_model::operation::Operations;
 use hathi_model::upgrade::Upgrade;
 use hathi_postgres_data_dir::agent_files::PROGRAMS_FILE;
 use hathi_postgres_data_dir::atomic_files::replace_if_changed;
 use hathi_postgres_data_dir::major_version;
 use hathi_postgres_data_dir::old_data::with_suffix;
+use hathi_postgres_programs::probes::major_in;
 use hathi_process::private_file;
 use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt;
@@ -29,13 +29,6 @@ pub fn usual_directories() -> impl Iterator<Item = PathBuf> {
 
 fn usual_directories_of(major: u32) -> [PathBuf; 5] {
     USUAL_DIRECTORIES.map(|it| it.replace("{}", &major.to_string()).into())
-}
-
-/// Returns the major version of the server in this directory.
-pub fn major_in(directory: &Path) -> Option<u32> {
-    let output =
-        std::process::Command::new(directory.join("postgres")).arg("--version").output().ok()?;
-    major_of(&String::from_utf8_lossy(&output.stdout))
 }
 
 fn directory_on_path() -> Option<PathBuf> {

@@ -3,6 +3,7 @@
 
 use crate::PostgresSettings;
 use hathi_postgres_data_dir::major_version;
+use hathi_postgres_programs::probes;
 use rustix::fs::{Access, access};
 use rustix::io::Errno;
 use std::os::unix::fs::MetadataExt;
@@ -157,12 +158,8 @@ fn default_sockets(settings: &PostgresSettings) -> Vec<PathBuf> {
     if may_write(usual).is_ok() && usual.is_dir() {
         return Vec::new();
     }
-    let mut command = std::process::Command::new(settings.binary("postgres"));
-    let Ok(output) = command.arg("--describe-config").output() else { return Vec::new() };
-    let text = String::from_utf8_lossy(&output.stdout);
-    let line = text.lines().find(|line| line.starts_with("unix_socket_directories\t"));
-    // The columns are name, context, group, type, value at the start, …
-    let value = line.and_then(|line| line.split('\t').nth(4)).unwrap_or_default();
+    let value = probes::default_of(&settings.binary("postgres"), "unix_socket_directories")
+        .unwrap_or_default();
     let each = value.split(',').map(str::trim).filter(|path| path.starts_with('/'));
     each.map(PathBuf::from).collect()
 }

@@ -12,7 +12,7 @@ use hathi_model::upgrade::{Upgrade, UpgradeCheck};
 use hathi_pgclient::session::literal;
 use hathi_postgres::PostgresSettings;
 use hathi_postgres::data_dir::major_version;
-use hathi_postgres::settings::subprocess::CancelSwitch;
+use hathi_postgres::subprocess::CancelSwitch;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 

@@ -16,8 +16,9 @@ use hathi_postgres::PostgresSettings;
 use hathi_postgres::data_dir::agent_files::PROGRAMS_FILE;
 use hathi_postgres::data_dir::left_behind;
 use hathi_postgres::data_dir::major_version;
+use hathi_postgres::probes;
 use hathi_postgres::settings::programs;
-use hathi_postgres::settings::subprocess::{CancelSwitch, SubprocessOptions};
+use hathi_postgres::subprocess::{CancelSwitch, SubprocessOptions};
 use std::ffi::OsString;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -104,7 +105,7 @@ impl Programs {
             let old = settings.bin_dir.clone().or_else(|| programs::find(major_version(&settings.data_dir), &own));
             let Some(old) = old else { return refuse("the old programs are not found: set postgresql.bin_dir".into()) };
             let new = match requested {
-                Some(directory) if programs::major_in(&directory) == Some(to) => directory,
+                Some(directory) if probes::major_in(&directory) == Some(to) => directory,
                 Some(directory) => return refuse(format!("{} has no PostgreSQL {to}: install it, or fix --bin-dir", directory.display())),
                 None => match programs::find(to, &own) {
                     Some(directory) => directory,

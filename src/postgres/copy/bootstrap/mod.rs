@@ -24,6 +24,7 @@ use hathi_postgres_data_dir::{major_version, restore_progress, unfinished_copy, 
 use hathi_postgres_formats::file_bytes;
 use hathi_postgres_lifecycle::single_user::SingleUserMode;
 use hathi_postgres_lifecycle::start::Starter;
+use hathi_postgres_programs::subprocess::{SubprocessOptions, command_line};
 use hathi_postgres_server::callbacks::CallbackRunner;
 use hathi_postgres_server::citus::create_group;
 use hathi_postgres_server::config_files::ConfigFiles;
@@ -35,7 +36,6 @@ use hathi_postgres_server::supervisor::Supervisor;
 use hathi_postgres_settings::file_operations::{ensure_base, write_access_files};
 use hathi_postgres_settings::postgresql_conf::RecoverySettings;
 use hathi_postgres_settings::start_requirements::passfile_for;
-use hathi_postgres_settings::subprocess::{SubprocessOptions, command_line};
 use hathi_postgres_settings::{BootstrapMethod, PostgresSettings, ToolOption, preflight};
 use std::io::Write;
 use std::path::Path;

@@ -26,15 +26,15 @@ use hathi_postgres_data_dir::blocking::{run_blocking, try_blocking};
 use hathi_postgres_data_dir::cluster_notes::OperationsNote;
 use hathi_postgres_data_dir::restore_progress::RestoreStep;
 use hathi_postgres_data_dir::{major_version, restore_progress, unfinished_copy};
+use hathi_postgres_programs::subprocess::{SubprocessOptions, command_line};
+use hathi_postgres_server::accepted_settings::parameter_check::read_parameter;
 use hathi_postgres_server::sql::monitoring::resume_below;
 use hathi_postgres_server::sql::users::{self, AgentUsers};
 use hathi_postgres_server::supervisor::wait_for_exit;
 use hathi_postgres_settings::file_operations::{
     ensure_access_file, remove_generated, remove_triggers, restore_copies,
 };
-use hathi_postgres_settings::parameter_check::read_parameter;
 use hathi_postgres_settings::postgresql_conf::RecoverySettings;
-use hathi_postgres_settings::subprocess::{SubprocessOptions, command_line};
 use hathi_postgres_settings::{CustomBootstrap, PostgresSettings};
 use hathi_process::{PidFile, Postmaster};
 use rustix::process::Signal;

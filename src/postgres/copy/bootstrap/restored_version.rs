@@ -7,8 +7,8 @@ use hathi_model::restore::Restore;
 use hathi_model::upgrade::{ARCHIVE_HOOK_LIMIT_MS, Upgrade};
 use hathi_postgres_data_dir::blocking::{run_blocking, try_blocking};
 use hathi_postgres_data_dir::{major_version, old_data};
+use hathi_postgres_programs::subprocess::{SubprocessOptions, command_line};
 use hathi_postgres_settings::preflight::release;
-use hathi_postgres_settings::subprocess::{SubprocessOptions, command_line};
 
 impl Bootstrapper {
     /// Selects the programs for the backup in the data directory.

@@ -21,7 +21,7 @@ use hathi_config::{BackupTool, Repository, ToolAction, default_retention_days};
 use hathi_dcs::Deadline;
 use hathi_disk::on_disk;
 use hathi_postgres_data_dir::{disk_space, old_data};
-use hathi_postgres_settings::subprocess::{SubprocessOptions, tethered_command};
+use hathi_postgres_programs::subprocess::{SubprocessOptions, tethered_command};
 use hathi_postgres_settings::{PostgresSettings, preflight};
 use std::path::Path;
 use tokio::process::Command;

@@ -14,23 +14,23 @@ use hathi_postgres_data_dir::blocking::{run_blocking_until, try_blocking};
 use hathi_postgres_data_dir::delta_stage::discard_stage;
 use hathi_postgres_data_dir::major_version;
 use hathi_postgres_formats::control_file::ControlFile;
+use hathi_postgres_programs::subprocess::SubprocessOptions;
 use hathi_postgres_server::accepted_settings::ParameterChecker;
+use hathi_postgres_server::accepted_settings::parameter_check::{
+    READABLE_ERROR_OPTIONS, error_reason, is_machine_failure,
+};
 use hathi_postgres_server::callbacks::CallbackRunner;
 use hathi_postgres_server::config_files::ConfigFiles;
 use hathi_postgres_server::directory::DataDirectory;
 use hathi_postgres_server::monitor::Monitor;
 use hathi_postgres_server::monitor::reasons::{LIMIT_MS, last_error, tail};
 use hathi_postgres_server::state::ServerState;
-use hathi_postgres_server::supervisor::Supervisor;
+use hathi_postgres_server::supervisor::{Supervisor, spawn};
+use hathi_postgres_settings::PostgresSettings;
 use hathi_postgres_settings::file_operations::write_signal_files;
 use hathi_postgres_settings::last_start::StartMemory;
-use hathi_postgres_settings::parameter_check::{
-    READABLE_ERROR_OPTIONS, error_reason, is_machine_failure,
-};
 use hathi_postgres_settings::postgresql_conf::RecoverySettings;
 use hathi_postgres_settings::start_requirements::is_private_file;
-use hathi_postgres_settings::subprocess::SubprocessOptions;
-use hathi_postgres_settings::{PostgresSettings, spawn};
 use hathi_postgres_slots::{SlotManager, conflict_slot};
 use hathi_process::{PidFile, Postmaster};
 use std::collections::BTreeMap;

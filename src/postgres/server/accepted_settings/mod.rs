@@ -1,5 +1,6 @@
 //! Adapts the settings to this PostgreSQL: leaves out what it refuses, with a warning.
 
+pub mod parameter_check;
 pub mod summarize_wal;
 
 use crate::state::ServerState;
@@ -10,11 +11,11 @@ use hathi_postgres_data_dir::atomic_files::{mode_for, replace_if_changed};
 use hathi_postgres_data_dir::blocking::run_blocking;
 use hathi_postgres_formats::file_bytes;
 use hathi_postgres_settings::file_operations::ensure_base;
-use hathi_postgres_settings::parameter_check::{AcceptedParameters, TrialCache, TrialKey};
 use hathi_postgres_settings::postgresql_conf::{HEADER, is_generated, written_value};
 use hathi_postgres_settings::protections::is_protection;
 use hathi_postgres_settings::{FIRST_MAJOR_WITH_WAL_SUMMARIES, PostgresSettings, auto_conf};
 use hathi_process::ProcessId;
+use parameter_check::{AcceptedParameters, TrialCache, TrialKey};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;

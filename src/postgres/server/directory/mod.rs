@@ -21,9 +21,9 @@ use hathi_postgres_data_dir::{
 };
 use hathi_postgres_formats::control_file::{ControlFile, ControlFileError};
 use hathi_postgres_formats::{backup_label, control_file};
+use hathi_postgres_programs::subprocess::SubprocessOptions;
 use hathi_postgres_settings::PostgresSettings;
 use hathi_postgres_settings::listen_addresses::ListenAddresses;
-use hathi_postgres_settings::subprocess::SubprocessOptions;
 use hathi_process::ProcessId;
 use hathi_process::directory_lock::{DirectoryLock, InUse};
 use parking_lot::Mutex;

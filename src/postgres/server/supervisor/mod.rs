@@ -3,6 +3,7 @@
 pub mod consistency;
 mod replay;
 pub mod replay_conflicts;
+pub mod spawn;
 
 use crate::directory::DataDirectory;
 use crate::sql::session::MonitoringSession;
@@ -12,7 +13,7 @@ use hathi_model::effects::PgError;
 use hathi_pgclient::session::{Session, SqlError};
 use hathi_postgres_data_dir::blocking::run_blocking;
 use hathi_postgres_data_dir::{spare_wal, stale_locks};
-use hathi_postgres_settings::{PostgresSettings, spawn};
+use hathi_postgres_settings::PostgresSettings;
 use hathi_process::{Postmaster, ProcessId};
 use parking_lot::Mutex;
 use rustix::process::Signal;

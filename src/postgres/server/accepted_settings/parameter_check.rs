@@ -6,9 +6,6 @@
 //! refused ones are known. That needs no table of names, and also finds values that are possible alone but
 //! not together.
 
-use crate::postgresql_conf::{is_generated, quote, written_value};
-use crate::subprocess::{CancelSwitch, SubprocessOptions};
-use crate::{FORCED_PARAMETERS, PostgresSettings, missing_resources};
 use hathi_config::{ConfigIssue, IssueSeverity, RECOVERY_PARAMETERS};
 use hathi_dcs::Deadline;
 use hathi_model::effects::PgError;
@@ -16,6 +13,9 @@ use hathi_postgres_data_dir::blocking::run_blocking;
 use hathi_postgres_data_dir::major_version;
 use hathi_postgres_formats::file_bytes;
 use hathi_postgres_formats::included_files::{self, REFUSED_LINE_PREFIX};
+use hathi_postgres_programs::subprocess::{CancelSwitch, SubprocessOptions};
+use hathi_postgres_settings::postgresql_conf::{is_generated, quote, written_value};
+use hathi_postgres_settings::{FORCED_PARAMETERS, PostgresSettings, missing_resources};
 use hathi_process::ProcessId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};

@@ -1,6 +1,6 @@
 //! Starts the postmaster so that it survives the agent. Its parent is a guard process, or init.
 
-use crate::{FORCED_PARAMETERS, PostgresSettings};
+use hathi_postgres_settings::{FORCED_PARAMETERS, PostgresSettings};
 use hathi_process::ProcessId;
 use hathi_process::spawn::{detached, ended_at_once, scrub_environment};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -127,25 +127,6 @@ fn child_of_parent(mut command: Command) -> Result<io::Result<ProcessId>, String
 pub fn dead_postmaster_variable(settings: &PostgresSettings) -> Option<(&'static str, String)> {
     let pid = hathi_process::stale_pid(&settings.data_dir, &settings.socket_locks())?;
     Some(("PG_GRANDPARENT_PID", pid.to_string()))
-}
-
-/// Returns the `name=value` options of postmaster.opts: `--name=value` of an agent, and `-c name=value`, with which
-/// Debian names the configuration file.
-pub fn parse_options(text: &str) -> Vec<String> {
-    let words = shell_words::split(text.trim()).unwrap_or_default();
-    let mut words = words.iter();
-    let mut options = Vec::new();
-    while let Some(word) = words.next() {
-        let option = match (word.strip_prefix("--"), word.strip_prefix("-c")) {
-            (Some(option), _) => Some(option),
-            (None, Some("")) => words.next().map(String::as_str),
-            (None, option) => option,
-        };
-        if let Some((name, value)) = option.and_then(|option| option.split_once('=')) {
-            options.push(format!("{}={value}", name.replace('-', "_")));
-        }
-    }
-    options
 }
 
 #[cfg(test)]

@@ -1,0 +1,4 @@
+//! Runs PostgreSQL's programs and the operator's scripts, and ends them. It knows no settings.
+
+pub mod probes;
+pub mod subprocess;
