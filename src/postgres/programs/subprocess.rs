@@ -1,24 +1,23 @@
 //! Child processes that end with the future that runs them.
 //!
-//! Each child has a process group of its own. If its future ends early (cancelled, out of time, dropped),
-//! the whole group gets SIGTERM, and SIGKILL ten seconds later. The output goes to the log line by line; an
-//! error contains the last lines.
+//! Each child has a process group of its own, which a [`Reaper`] ends if the future ends early (cancelled, out of time,
+//! dropped). The output goes to the log line by line; an error contains the last lines.
 
+use crate::reaper::Reaper;
 use futures::future::OptionFuture;
 use hathi_dcs::{Deadline, boottime};
 use hathi_model::effects::PgError;
 use parking_lot::Mutex;
-use rustix::process::{Pid, Signal, kill_process_group};
 use std::collections::VecDeque;
 use std::process::{ExitStatus, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncWriteExt, BufReader};
-use tokio::process::{Child, Command};
+use tokio::process::Command;
 use tokio::sync::watch;
 
-/// Time that a child has to end after SIGTERM.
+/// Time that the processes of a group have to end after SIGTERM.
 pub const GRACE_PERIOD: Duration = Duration::from_secs(10);
 /// Lines kept for the error.
 const MAX_LAST_LINES: usize = 12;
@@ -184,7 +183,7 @@ impl<'a> SubprocessOptions<'a> {
             child.stdout.take().map(|pipe| hathi_tasks::spawn(read(pipe, output_of(keep)))),
             child.stderr.take().map(|pipe| hathi_tasks::spawn(read(pipe, output_of(None)))),
         ];
-        let mut owner = GroupReaper(Some(child));
+        let mut owner = Reaper::new(child);
         let work = async {
             if let (Some(mut pipe), Some(bytes)) = (input, self.stdin) {
                 // A child that does not read is judged by its exit code.
@@ -204,12 +203,13 @@ impl<'a> SubprocessOptions<'a> {
             Some(()) = idle => None,
         };
         let Some(status) = ended else {
-            owner.end().await;
+            if let Some(ending) = owner.end() {
+                let _ = ending.await; // It fails only if the runtime ends.
+            }
             let limit = self.idle_limit.map(|(_, limit)| limit.as_secs()).unwrap_or_default();
             return Err(failed(format!("{program} was ended: no progress for {limit} s")));
         };
         let status = status.map_err(|why| failed(why.to_string()))?;
-        owner.0 = None;
         for mut reader in readers.into_iter().flatten() {
             // A grandchild may hold the pipe open for ever; its output is not needed.
             if tokio::time::timeout(Duration::from_millis(200), &mut reader).await.is_err() {
@@ -326,50 +326,6 @@ fn is_progress(line: &str) -> bool {
     numbers.is_some_and(|(done, total)| {
         done.chars().chain(total.chars()).all(|digit| digit.is_ascii_digit())
     })
-}
-
-/// Ends the process group of a child when its future was dropped early.
-struct GroupReaper(Option<Child>);
-
-impl GroupReaper {
-    async fn wait(&mut self) -> std::io::Result<ExitStatus> {
-        match &mut self.0 {
-            Some(child) => child.wait().await,
-            None => Err(std::io::Error::other("the child was waited for already")),
-        }
-    }
-
-    /// Ends the process group and waits for that.
-    async fn end(&mut self) {
-        let Some(child) = &mut self.0 else { return };
-        let Some(group) = child.id().and_then(|id| Pid::from_raw(id.cast_signed())) else { return };
-        // ESRCH: it has ended meanwhile.
-        let _ = kill_process_group(group, Signal::TERM);
-        let _ = tokio::time::timeout(GRACE_PERIOD, child.wait()).await;
-        // Processes that outlived the first one are killed too, because they could go on writing.
-        let _ = kill_process_group(group, Signal::KILL);
-        let _ = child.wait().await;
-        self.0 = None;
-    }
-}
-
-impl Drop for GroupReaper {
-    fn drop(&mut self) {
-        let Some(mut child) = self.0.take() else { return };
-        let Some(group) = child.id().and_then(|id| Pid::from_raw(id.cast_signed())) else { return };
-        // ESRCH: it has ended meanwhile.
-        let _ = kill_process_group(group, Signal::TERM);
-        if let Ok(runtime) = tokio::runtime::Handle::try_current() {
-            runtime.spawn(async move {
-                if tokio::time::timeout(GRACE_PERIOD, child.wait()).await.is_err() {
-                    let _ = kill_process_group(group, Signal::KILL);
-                    let _ = child.wait().await;
-                }
-            });
-        } else {
-            let _ = kill_process_group(group, Signal::KILL);
-        }
-    }
 }
 
 /// Splits a command line as a POSIX shell does, without running one. Files that the command makes are private, as
@@ -491,6 +447,35 @@ mod tests {
         let error =
             SubprocessOptions::new("script").cancel(&cancel).run(refused).await.unwrap_err();
         assert_eq!(error, PgError::Cancelled);
+    }
+
+    /// The first process ends at SIGTERM. Its child notes the signal a second later, and goes on.
+    #[tokio::test]
+    async fn a_process_that_survives_sigterm_gets_its_time_and_is_killed() {
+        let folder = tempfile::tempdir().unwrap();
+        let script = "(trap 'sleep 1; : > noted' TERM; sh -c 'echo $PPID > pid'; \
+                      while [ -e pid ]; do sleep 1; done) >/dev/null 2>&1 & wait";
+        let mut command = Command::new("sh");
+        command.args(["-c", script]).current_dir(folder.path());
+        let by = Deadline::in_ms(60_000);
+        let started = async {
+            loop {
+                let text = std::fs::read_to_string(folder.path().join("pid")).unwrap_or_default();
+                if let Some(id) = text.trim().parse().ok().and_then(hathi_process::ProcessId::of) {
+                    return id;
+                }
+                tokio::time::sleep(Duration::from_millis(5)).await;
+            }
+        };
+        let survivor = tokio::select! {
+            ended = SubprocessOptions::new("script").by(by).run(command) => panic!("{ended:?}"),
+            id = started => id,
+        };
+        while survivor.alive().is_some() {
+            assert!(!by.left().is_zero(), "it is still alive");
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+        assert!(folder.path().join("noted").exists(), "it had no time to end in order");
     }
 
     #[tokio::test]

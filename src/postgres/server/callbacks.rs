@@ -12,10 +12,9 @@ use crate::state::ServerState;
 use hathi_dcs::{Deadline, Role};
 use hathi_model::effects::PgError;
 use hathi_model::problem::{Problem, ProblemKind};
+use hathi_postgres_programs::reaper::{Reaper, spare_callbacks};
 use hathi_postgres_programs::subprocess::{SubprocessOptions, command_line};
-use hathi_process::{ProcessId, descendants, kill};
 use parking_lot::Mutex;
-use rustix::process::Signal;
 use std::collections::VecDeque;
 use std::process::Stdio;
 use std::sync::Arc;
@@ -128,15 +127,11 @@ async fn run_callback_script(
     let _running = running_scripts.register(action.key());
     tracing::debug!(target: "hathi::postgres", action = action.key(), "callback");
     let outcome = match command.spawn() {
-        Ok(mut child) => {
-            let _guard =
-                child.id().and_then(|id| ProcessId::of(id.cast_signed())).map(ProcessTreeGuard);
-            match child.wait().await {
-                Ok(status) if status.success() => Ok(()),
-                Ok(status) => Err(PgError::failed(action.key(), status)),
-                Err(why) => Err(PgError::failed(action.key(), why)),
-            }
-        }
+        Ok(child) => match Reaper::of_callback(child).wait().await {
+            Ok(status) if status.success() => Ok(()),
+            Ok(status) => Err(PgError::failed(action.key(), status)),
+            Err(why) => Err(PgError::failed(action.key(), why)),
+        },
         Err(why) => Err(PgError::failed(action.key(), format!("it cannot be started: {why}"))),
     };
     queue.lock().record_outcome(action, outcome);
@@ -250,7 +245,7 @@ impl CallbackRunner {
         *running = Some(hathi_tasks::spawn(async move {
             if let Some(previous) = previous {
                 previous.abort();
-                // Its `ProcessTreeGuard` kills the script. Wait until that is done.
+                // Its `Reaper` kills the script. Wait until that is done.
                 let _ = previous.await;
             }
             run_callback_script(action, command, &queue, &running_scripts).await;
@@ -284,7 +279,7 @@ impl CallbackRunner {
         while (waits(&self.main) || waits(&self.reload)) && !by.left().is_zero() {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
-        LEAVING.store(true, Ordering::Release);
+        spare_callbacks();
     }
 
     /// Calls `on_role_change` with `demoted`, if the last report to the scripts was that this server is a primary.
@@ -356,29 +351,10 @@ fn is_role_change(was: Role, is: Role) -> bool {
     }
 }
 
-/// Kills a script with all its descendants on drop, unless the script has ended or the agent ends.
-struct ProcessTreeGuard(ProcessId);
-
-/// The agent ends: running scripts may finish.
-static LEAVING: AtomicBool = AtomicBool::new(false);
-
-impl Drop for ProcessTreeGuard {
-    fn drop(&mut self) {
-        if LEAVING.load(Ordering::Acquire) || self.0.alive().is_none() {
-            return;
-        }
-        kill(self.0, Signal::STOP);
-        let family = descendants(self.0.pid);
-        kill(self.0, Signal::KILL);
-        for member in family {
-            kill(member, Signal::KILL);
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use hathi_process::ProcessId;
     use std::collections::BTreeMap;
 
     /// Callbacks wait for each other, a newer one replaces a waiting one of its kind, and one that exceeds its time is
