@@ -9,6 +9,32 @@ use std::fs::File;
 use std::io::Write;
 use std::os::fd::AsRawFd;
 
+/// The parts of `postgres://login@host:port,host:port/database?query`. The owned ones are decoded.
+struct Url<'a> {
+    login: &'a str,
+    /// Comma separated.
+    hosts: String,
+    ports: Vec<Option<&'a str>>,
+    dbname: String,
+    query: &'a str,
+}
+
+impl<'a> Url<'a> {
+    /// Splits a URL; `None` if it has neither of libpq's schemes.
+    fn parse(url: &'a str) -> Option<Self> {
+        let rest = url.strip_prefix("postgres://").or_else(|| url.strip_prefix("postgresql://"))?;
+        let (location, query) = rest.split_once('?').unwrap_or((rest, ""));
+        let (authority, dbname) = location.split_once('/').unwrap_or((location, ""));
+        let (login, hosts) = authority.rsplit_once('@').unwrap_or(("", authority));
+        let (hosts, ports): (Vec<_>, Vec<_>) = hosts.split(',').map(split_host_port).unzip();
+        Some(Self { login, hosts: decode(&hosts.join(",")), ports, dbname: decode(dbname), query })
+    }
+}
+
+fn decode(text: &str) -> String {
+    percent_encoding::percent_decode_str(text).decode_utf8_lossy().into_owned()
+}
+
 /// The address of a server as its member record gives it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ServerAddress {
@@ -22,28 +48,11 @@ impl ServerAddress {
     /// Reads `postgres://host:port/database`, several hosts allowed, IPv6 in brackets. The database is `postgres` if
     /// none is given. `None` also for a control character, which would begin a new line in a passfile.
     pub fn from_url(url: &str) -> Option<Self> {
-        let rest = url.strip_prefix("postgres://").or_else(|| url.strip_prefix("postgresql://"))?;
-        let (authority, path) = rest.split_once('/').unwrap_or((rest, ""));
-        let hosts = authority.rsplit_once('@').map_or(authority, |(_, hosts)| hosts);
-        let (path, query) = path.split_once('?').unwrap_or((path, ""));
-        let decode = |text: &str| {
-            percent_encoding::percent_decode_str(text).decode_utf8_lossy().into_owned()
-        };
-        let mut names = Vec::new();
-        let mut ports = Vec::new();
-        for part in hosts.split(',') {
-            let (host, port) = split_host_port(part);
-            names.push(decode(host));
-            ports.push(port.unwrap_or("5432"));
-        }
-        let mut host = names.join(",");
-        for pair in query.split('&') {
-            if let Some(("host", value)) = pair.split_once('=') {
-                host = decode(value);
-            }
-        }
-        let dbname = if path.is_empty() { "postgres".into() } else { decode(path) };
-        let port = ports.join(",");
+        let Url { hosts, ports, dbname, query, .. } = Url::parse(url)?;
+        let named_host = query.rsplit('&').find_map(|pair| pair.strip_prefix("host="));
+        let host = named_host.map_or(hosts, decode);
+        let port = Vec::from_iter(ports.iter().map(|port| port.unwrap_or("5432"))).join(",");
+        let dbname = if dbname.is_empty() { "postgres".into() } else { dbname };
         let is_plain = [&host, &port, &dbname].iter().all(|part| !part.contains(char::is_control));
         (!host.is_empty() && is_plain).then_some(Self { host, port, dbname })
     }
@@ -156,32 +165,19 @@ impl Conninfo {
 
     /// Reads a connection string in either of libpq's forms: `key=value …`, or a URL. `None` if it is malformed.
     pub fn from_dsn(text: &str) -> Option<Self> {
-        let schemes = ["postgres://", "postgresql://"];
-        match schemes.iter().find_map(|scheme| text.strip_prefix(scheme)) {
-            Some(rest) => Self::from_url(rest),
-            None => Self::parse(text),
-        }
-    }
-
-    /// Reads `user:password@host:port/database?key=value&…`, without the scheme.
-    fn from_url(rest: &str) -> Option<Self> {
-        let decode = |text: &str| {
-            percent_encoding::percent_decode_str(text).decode_utf8_lossy().into_owned()
+        let Some(Url { login, hosts, ports, dbname, query }) = Url::parse(text) else {
+            return Self::parse(text);
         };
-        let (location, query) = rest.split_once('?').unwrap_or((rest, ""));
-        let (authority, dbname) = location.split_once('/').unwrap_or((location, ""));
-        let (login, hosts) = authority.rsplit_once('@').unwrap_or(("", authority));
         let (user, password) = login.split_once(':').unwrap_or((login, ""));
-        let (hosts, ports): (Vec<_>, Vec<_>) = hosts.split(',').map(split_host_port).unzip();
-        let ports = if ports.iter().any(Option::is_some) {
-            ports.into_iter().map(Option::unwrap_or_default).collect::<Vec<_>>().join(",")
-        } else {
-            String::new()
-        };
         let mut info = Self::default();
         info.set("user", &decode(user)).set("password", &decode(password));
-        info.set("host", &decode(&hosts.join(","))).set("port", &ports);
-        info.set("dbname", &decode(dbname));
+        info.set("host", &hosts).set("dbname", &dbname);
+        if ports.iter().any(Option::is_some) {
+            info.set(
+                "port",
+                &Vec::from_iter(ports.into_iter().map(Option::unwrap_or_default)).join(","),
+            );
+        }
         for pair in query.split('&').filter(|pair| !pair.is_empty()) {
             let (key, value) = pair.split_once('=')?;
             info.set(&decode(key), &decode(value));
@@ -277,6 +273,8 @@ mod tests {
             ("postgres://a", "a", "5432", "postgres"),
             ("postgres://a:1,b:2/d", "a,b", "1,2", "d"),
             ("postgresql://u:p@a:1/d?x=y", "a", "1", "d"),
+            ("postgres://a,b:2/d?x&port=3", "a,b", "5432,2", "d"),
+            ("postgres://:1/d?host=%2Frun", "/run", "1", "d"),
         ] {
             let address = ServerAddress::from_url(url).unwrap();
             assert_eq!((&*address.host, &*address.port, &*address.dbname), (host, port, dbname));
