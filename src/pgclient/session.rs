@@ -19,6 +19,8 @@ use tokio::task::JoinHandle;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::{AsyncMessage, Client, SimpleQueryMessage, SimpleQueryRow};
 
+pub use postgres_protocol::escape::{escape_identifier as identifier, escape_literal as literal};
+
 /// Reason why a query has no result. The variants are the cases that callers distinguish.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SqlError {
@@ -369,21 +371,6 @@ fn without_time_limits(version: Option<&str>) -> String {
 pub fn operating_system_user() -> String {
     let name = hathi_process::owner::effective_user_name();
     name.or_else(|| std::env::var("USER").ok()).unwrap_or_else(|| "postgres".into())
-}
-
-/// Text as an SQL literal, whatever `standard_conforming_strings` is.
-pub fn literal(text: &str) -> String {
-    let doubled = text.replace('\'', "''");
-    if text.contains('\\') {
-        format!(" E'{}'", doubled.replace('\\', "\\\\"))
-    } else {
-        format!("'{doubled}'")
-    }
-}
-
-/// Text as an SQL name.
-pub fn identifier(text: &str) -> String {
-    format!("\"{}\"", text.replace('"', "\"\""))
 }
 
 #[cfg(test)]
