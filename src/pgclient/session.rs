@@ -377,6 +377,15 @@ pub fn operating_system_user() -> String {
 mod tests {
     use super::*;
 
+    /// `id` asks the C library, as libpq does, and so knows the users of LDAP too.
+    #[test]
+    fn the_default_user_is_the_one_that_the_system_names() {
+        let id = std::process::Command::new("id").arg("-un").output().unwrap();
+        let named = id.status.success().then(|| String::from_utf8(id.stdout).unwrap());
+        let expected = named.or_else(|| std::env::var("USER").ok()).unwrap_or("postgres".into());
+        assert_eq!(operating_system_user(), expected.trim());
+    }
+
     #[test]
     fn text_is_quoted_for_sql() {
         assert_eq!(literal("a'b"), "'a''b'");
