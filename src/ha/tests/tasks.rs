@@ -3,9 +3,9 @@
 use crate::tests::effect::*;
 use crate::tests::harness::running_task;
 use crate::tests::harness::{Scenario, control, down, replica_at};
-use hathi_dcs::{DcsError, Leader, Lsn, Millis, Role, State, Version};
+use hathi_dcs::{DcsError, Leader, Lsn, Millis, Role, State, Timeline, Version};
 use hathi_model::effects::{CloneMethod, PgError, StartMode, StartOutcome, StopProgress};
-use hathi_model::observation::ControlState;
+use hathi_model::observation::{ControlState, UnfinishedRewind};
 use hathi_model::task::{Demotion, ReinitReason, Task, TaskKind, TaskOutcome};
 use hathi_model::upstream::Upstream;
 
@@ -182,6 +182,44 @@ fn without_room_data_are_removed_only_with_consent_and_a_proved_source() {
             if removes { &[Stop(Immediate, Some(10_000)), RemoveData] } else { &[] };
         assert_eq!(steps, expected, "{why:?}");
         assert_eq!(matches!(outcome, TaskOutcome::DataKept(_)), !removes, "{why:?}: {outcome:?}");
+    }
+}
+
+/// No server can use such data, so they need no consent. They still stay unless the source is proved.
+#[test]
+fn half_rewound_and_unused_data_make_room_without_consent() {
+    let source = Upstream {
+        name: "b".into(),
+        conn_url: "x".into(),
+        remote: false,
+        alias: false,
+        lacks_slot: false,
+    };
+    for (is_half_rewound, is_unused, is_sound, removes) in [
+        (false, false, true, false),
+        (true, false, true, true),
+        (false, true, true, true),
+        (true, false, false, false),
+        (false, true, false, false),
+    ] {
+        let why = if is_unused { ReinitReason::Diverged } else { ReinitReason::RewindFailed };
+        let task = Task::Reinitialize { source: source.clone(), follow: source.clone(), why };
+        let (outcome, done) = Scenario::replica()
+            .set(|script| {
+                script.lack_of_room = Some("the disk is small".into());
+                script.pg.is_unused_copy = is_unused;
+                script.pg.unfinished_rewind = is_half_rewound
+                    .then(|| UnfinishedRewind { source: "b".into(), timeline: Timeline(2) });
+                if !is_sound {
+                    script.source_proof = Err(PgError::failed("pg_basebackup", "a damaged page"));
+                }
+            })
+            .perform(task);
+        let case = (is_half_rewound, is_unused, is_sound);
+        let expected: &[_] =
+            if removes { &[RemoveData, CloneFrom("b", CloneMethod::Anew)] } else { &[] };
+        assert_eq!(done.only(like!(RemoveData | CloneFrom(..))), expected, "{case:?}");
+        assert_eq!(matches!(outcome, TaskOutcome::DataKept(_)), !removes, "{case:?}: {outcome:?}");
     }
 }
 
