@@ -77,7 +77,7 @@ pub enum CloneMethod {
     /// The configured replica methods, in their order.
     ConfiguredMethods,
     /// The same methods, and none of them may use the old data.
-    Anew,
+    FromScratch,
     /// A base backup, whatever is configured: an operator wants the leader's own files.
     BaseBackup,
     /// The methods that need no server to copy from; the source is ignored.

@@ -144,7 +144,7 @@ impl ReinitReason {
         match self {
             Self::Asked { from_leader: false, .. } => CloneMethod::ConfiguredMethods,
             Self::Asked { from_leader: true, .. } => CloneMethod::BaseBackup,
-            Self::Diverged | Self::RewindFailed | Self::WalIsGone => CloneMethod::Anew,
+            Self::Diverged | Self::RewindFailed | Self::WalIsGone => CloneMethod::FromScratch,
         }
     }
 }

@@ -653,7 +653,7 @@ impl Postgres for AgentPorts {
             let mut world = self.world();
             world.check_effect(node, "clone");
             world.check_removal(node, "clone");
-            if by == CloneMethod::Anew && world.nodes[node].server.data.is_some() {
+            if by == CloneMethod::FromScratch && world.nodes[node].server.data.is_some() {
                 world.check_commits_are_kept(node);
             }
             world.takes(node, 1_000, 8_000)

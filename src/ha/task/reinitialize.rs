@@ -35,7 +35,7 @@ async fn copy(context: &TaskContext, source: &Upstream, by: CloneMethod) -> Resu
     let result = Postgres::clone_from(&*ports.postgres, source, by).await;
     let origin = match by {
         CloneMethod::WithoutLeader => "(without leader)".to_owned(),
-        CloneMethod::ConfiguredMethods | CloneMethod::Anew | CloneMethod::BaseBackup => {
+        CloneMethod::ConfiguredMethods | CloneMethod::FromScratch | CloneMethod::BaseBackup => {
             source.as_origin(&context.view)
         }
     };

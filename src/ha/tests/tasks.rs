@@ -135,7 +135,7 @@ fn what_reinitialize_does() {
         ),
         (
             ReinitReason::Diverged,
-            &[Stop(Immediate, Some(10_000)), CloneFrom("c", CloneMethod::Anew)],
+            &[Stop(Immediate, Some(10_000)), CloneFrom("c", CloneMethod::FromScratch)],
         ),
     ] {
         let task = Task::Reinitialize { source: upstream("c"), follow: upstream("b"), why };
@@ -217,7 +217,7 @@ fn half_rewound_and_unused_data_make_room_without_consent() {
             .perform(task);
         let case = (is_half_rewound, is_unused, is_sound);
         let expected: &[_] =
-            if removes { &[RemoveData, CloneFrom("b", CloneMethod::Anew)] } else { &[] };
+            if removes { &[RemoveData, CloneFrom("b", CloneMethod::FromScratch)] } else { &[] };
         assert_eq!(done.only(like!(RemoveData | CloneFrom(..))), expected, "{case:?}");
         assert_eq!(matches!(outcome, TaskOutcome::DataKept(_)), !removes, "{case:?}: {outcome:?}");
     }

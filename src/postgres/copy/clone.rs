@@ -60,10 +60,10 @@ pub(crate) fn list_methods<'a>(
         CloneMethod::WithoutLeader => {
             methods.filter(|(_, custom)| custom.is_some_and(|it| it.no_leader)).collect()
         }
-        CloneMethod::ConfiguredMethods | CloneMethod::Anew if !names.is_empty() => {
+        CloneMethod::ConfiguredMethods | CloneMethod::FromScratch if !names.is_empty() => {
             methods.collect()
         }
-        CloneMethod::ConfiguredMethods | CloneMethod::Anew | CloneMethod::BaseBackup => {
+        CloneMethod::ConfiguredMethods | CloneMethod::FromScratch | CloneMethod::BaseBackup => {
             vec![(BASEBACKUP, None)]
         }
     }
@@ -71,7 +71,7 @@ pub(crate) fn list_methods<'a>(
 
 /// True if the user has asked for a method that writes into the old data.
 pub(crate) fn works_in_place(custom: Option<&ReplicaMethod>, by: CloneMethod) -> bool {
-    by != CloneMethod::Anew && custom.is_some_and(|it| it.keep_data)
+    by != CloneMethod::FromScratch && custom.is_some_and(|it| it.keep_data)
 }
 
 /// Returns the connection of pg_basebackup.
@@ -209,8 +209,11 @@ impl Cloner {
         // After a failure the old data go on streaming, unless they are replaced because they cannot.
         let has_old_data = |dir: &Path| Ok(replaced_data::has_own_data(dir));
         let has_old_data = self.data_dir.change(OPERATION, has_old_data).await?;
-        let held_wal =
-            if has_old_data && by != CloneMethod::Anew { HeldWal::Keep } else { HeldWal::Release };
+        let held_wal = if has_old_data && by != CloneMethod::FromScratch {
+            HeldWal::Keep
+        } else {
+            HeldWal::Release
+        };
         for (method, custom) in methods {
             self.server.cancel.check()?;
             self.copy_target.end_earlier_method(&settings.data_dir).await?;

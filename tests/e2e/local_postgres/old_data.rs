@@ -46,7 +46,7 @@ async fn a_copy_replaces_the_data_only_when_it_is_whole(parent_mode: u32) {
     });
     fs::write(data.join("server.key"), "mine").unwrap();
     fs::write(alpha.data().join("server.key"), "theirs").unwrap();
-    let (source, method) = (alpha.upstream(), CloneMethod::Anew);
+    let (source, method) = (alpha.upstream(), CloneMethod::FromScratch);
     assert_eq!(beta.pg.find_lack_of_room(&source, method, soon()).await, None);
     beta.pg.prove_source(&source, method).await.unwrap();
     beta.pg.clone_from(&source, method).await.unwrap();
