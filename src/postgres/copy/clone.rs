@@ -24,8 +24,8 @@ use hathi_postgres_data_dir::blocking::{run_blocking, try_blocking};
 use hathi_postgres_data_dir::delta_stage::discard_stage;
 use hathi_postgres_data_dir::unfinished_copy::DIRECTORY_VARIABLE;
 use hathi_postgres_data_dir::{
-    left_behind, old_data, replaced_data, stray_files, unfinished_copy, upgraded_data, wal_dir,
-    wal_link,
+    old_data, orphaned_processes, replaced_data, stray_files, unfinished_copy, upgraded_data,
+    wal_dir, wal_link,
 };
 use hathi_postgres_programs::subprocess::{LastProgress, SubprocessOptions, command_line};
 use hathi_postgres_server::config_files::ConfigFiles;
@@ -416,7 +416,9 @@ impl Cloner {
         end_earlier_rewind(&self.server.settings(), what).await?;
         discard_stage(&self.server.settings().data_dir).await;
         let words = basebackup_target(&self.server.settings());
-        left_behind::end("pg_basebackup", words).await.map_err(|why| PgError::failed(what, why))
+        orphaned_processes::end("pg_basebackup", words)
+            .await
+            .map_err(|why| PgError::failed(what, why))
     }
 
     /// Removes what an earlier copy left in the configured WAL directory.

@@ -6,7 +6,7 @@ use hathi_postgres_data_dir::atomic_files::{remove_tree, rename_tree};
 use hathi_postgres_data_dir::blocking::{run_blocking, try_blocking};
 use hathi_postgres_data_dir::delta_stage::Stage;
 use hathi_postgres_data_dir::restore_progress::{self, RestoreStep};
-use hathi_postgres_data_dir::{left_behind, replaced_data, unfinished_copy, wal_link};
+use hathi_postgres_data_dir::{orphaned_processes, replaced_data, unfinished_copy, wal_link};
 use hathi_postgres_server::directory::DataDirectory;
 use hathi_postgres_settings::PostgresSettings;
 use hathi_postgres_settings::file_operations::{remove_triggers, restore_copies};
@@ -70,7 +70,7 @@ impl CopyTarget {
     /// Ends the processes of an earlier method, which may have outlived their agent or their script.
     pub(crate) async fn end_earlier_method(&self, data_dir: &Path) -> Result<(), PgError> {
         let variable = unfinished_copy::method_variable(data_dir);
-        let ended = left_behind::end_by_variable("command of a method", variable).await;
+        let ended = orphaned_processes::end_by_variable("command of a method", variable).await;
         ended.map_err(|why| PgError::failed(MARKING, why))
     }
 

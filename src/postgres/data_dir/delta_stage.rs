@@ -16,7 +16,7 @@ use crate::agent_files::STAGE_DIR;
 use crate::atomic_files::{linked_directories, replace};
 use crate::blocking::run_blocking;
 use crate::disk_space::{copied_bytes, measure};
-use crate::left_behind;
+use crate::orphaned_processes;
 use hathi_config::size_text;
 use hathi_disk::{on_disk, remove, with_path};
 use hathi_postgres_formats::backup_label::{WalPosition, redo_start};
@@ -229,7 +229,7 @@ pub async fn discard_stage(data_dir: &Path) {
         return;
     }
     let removed = async {
-        left_behind::end("pg_basebackup", vec![target_option(&stage).into()]).await?;
+        orphaned_processes::end("pg_basebackup", vec![target_option(&stage).into()]).await?;
         on_disk(move || stage.remove()).await
     };
     if let Err(why) = removed.await {

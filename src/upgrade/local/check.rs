@@ -5,7 +5,9 @@
 
 use crate::local::layout::{Layout, remove_directory};
 use crate::local::programs::{Programs, end_processes};
-use crate::local::{LocalUpgrader, QUERY_LIMIT_MS, column, hollow_copy, indexes, reports, room};
+use crate::local::{
+    LocalUpgrader, QUERY_LIMIT_MS, column, free_space, indexes, reports, schema_only_copy,
+};
 use hathi_dcs::{ClusterView, Deadline, boottime};
 use hathi_disk::on_disk;
 use hathi_model::upgrade::{Upgrade, UpgradeCheck};
@@ -72,9 +74,9 @@ impl LocalUpgrader {
         }
         check.obstacles.extend(self.check_transfer(upgrade, view).await.err());
         let (relations, data_dir) =
-            (hollow_copy::hollow_relations(self).await?, layout.data.clone());
+            (schema_only_copy::omitted_relations(self).await?, layout.data.clone());
         let (relations, lacking) = on_disk(move || {
-            room::obstacles(&data_dir, &relations).map(|lacking| (relations, lacking))
+            free_space::obstacles(&data_dir, &relations).map(|lacking| (relations, lacking))
         })
         .await?;
         if !lacking.is_empty() {
@@ -104,7 +106,7 @@ impl LocalUpgrader {
         if is_leader && check.obstacles.is_empty() {
             let (old_dir, new_dir) =
                 (layout.check_space().join("old"), layout.check_space().join("new"));
-            hollow_copy::create(self, check.from, relations, &old_dir).await?;
+            schema_only_copy::create(self, check.from, relations, &old_dir).await?;
             drop(programs.start_server(&old_dir, "-c ignore_invalid_pages=on").await?);
             programs.stop_server(&old_dir).await?;
             programs.create_cluster(self, &new_dir, None).await?;

@@ -1,23 +1,23 @@
 //! The work of an upgrade on this machine.
 //!
 //! ```text
-//!  service   check, statistics, removal: beside the HA loop      node       the effects that `steps` orders
-//!  check     obstacles, the trial of the new version             transfer   the bundle between two agents
-//!  hollow_copy   the copy without rows for the rehearsal        room       what the file systems lack
-//!  indexes   what changes under existing indexes                 reports    warnings and errors of the programs
-//!  programs  initdb, pg_upgrade and private servers              bundle     what a standby lacks of the new directory
-//!  layout    the directories, and their exchange
+//!  service           check, statistics, removal: beside the HA loop   node        the effects that `steps` orders
+//!  check             obstacles, the trial of the new version          transfer    the bundle between two agents
+//!  schema_only_copy  the copy without rows for the rehearsal          free_space  what the file systems lack
+//!  indexes           what changes under existing indexes              reports     warnings and errors of the programs
+//!  programs          initdb, pg_upgrade and private servers           bundle      what a standby lacks of the new data
+//!  layout            the directories, and their exchange
 //! ```
 
 mod bundle;
 mod check;
-mod hollow_copy;
+mod free_space;
 mod indexes;
 mod layout;
 mod node;
 mod programs;
 mod reports;
-mod room;
+mod schema_only_copy;
 mod service;
 pub mod transfer;
 

@@ -14,8 +14,8 @@ use hathi_pgclient::Login;
 use hathi_pgclient::session::{ConnectTarget, SESSION_OPTIONS, Session};
 use hathi_postgres::PostgresSettings;
 use hathi_postgres::data_dir::agent_files::PROGRAMS_FILE;
-use hathi_postgres::data_dir::left_behind;
 use hathi_postgres::data_dir::major_version;
+use hathi_postgres::data_dir::orphaned_processes;
 use hathi_postgres::probes;
 use hathi_postgres::settings::programs;
 use hathi_postgres::subprocess::{CancelSwitch, SubprocessOptions};
@@ -76,7 +76,7 @@ pub struct Programs {
 pub async fn end_processes(work_dir: &Path) -> Result<(), String> {
     let mut variable = OsString::from(format!("{WORK_VARIABLE}="));
     variable.push(work_dir);
-    left_behind::end_by_variable("program of the upgrade", variable).await
+    orphaned_processes::end_by_variable("program of the upgrade", variable).await
 }
 
 /// Stops the server that an interrupted pg_upgrade has left in the old data. A kill would empty their unlogged tables.

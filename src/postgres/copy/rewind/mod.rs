@@ -12,7 +12,7 @@ use hathi_model::observation::{ControlState, UnfinishedRewind};
 use hathi_model::upstream::{TimelineEnd, Upstream};
 use hathi_pgclient::conninfo::{Conninfo, ServerAddress};
 use hathi_postgres_data_dir::delta_stage::discard_stage;
-use hathi_postgres_data_dir::{left_behind, major_version};
+use hathi_postgres_data_dir::{major_version, orphaned_processes};
 use hathi_postgres_formats::control_file::ControlFile;
 use hathi_postgres_formats::wal_record::is_segment_name;
 use hathi_postgres_lifecycle::archiver::{Archiver, expand_placeholders};
@@ -290,7 +290,7 @@ pub(crate) async fn end_earlier_rewind(
     what: &'static str,
 ) -> Result<(), PgError> {
     let words = vec![SOURCE_OPTION.into(), settings.data_dir.clone().into()];
-    left_behind::end(OPERATION, words).await.map_err(|why| PgError::failed(what, why))
+    orphaned_processes::end(OPERATION, words).await.map_err(|why| PgError::failed(what, why))
 }
 
 /// Returns the segment that pg_rewind could not open.

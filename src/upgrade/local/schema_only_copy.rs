@@ -23,7 +23,7 @@ WHERE c.relkind IN ('r', 'i', 't', 'm') AND (c.oid >= 16384 OR coalesce(i.indrel
 AND coalesce(i.indrelid, c.oid) NOT IN (SELECT oid FROM kept)";
 
 /// Returns the paths of the relations whose content the copy leaves out.
-pub async fn hollow_relations(node: &LocalUpgrader) -> Result<HashSet<String>, String> {
+pub async fn omitted_relations(node: &LocalUpgrader) -> Result<HashSet<String>, String> {
     let mut relations = HashSet::new();
     for database in node.databases().await? {
         relations.extend(column(&node.connect(Some(&database)).await?, RELATIONS_QUERY).await?);
@@ -32,7 +32,7 @@ pub async fn hollow_relations(node: &LocalUpgrader) -> Result<HashSet<String>, S
 }
 
 /// True if the copy leaves out the content of this file.
-pub fn is_hollow(relations: &HashSet<String>, path: &str) -> bool {
+pub fn is_omitted(relations: &HashSet<String>, path: &str) -> bool {
     split_relation(path)
         .is_some_and(|(relation, rest)| rest != "_init" && relations.contains(relation))
 }
@@ -88,7 +88,7 @@ fn copy_files(data_dir: &Path, copy_dir: &Path, relations: &HashSet<String>) -> 
             }
             None if meta.is_dir() => create_directory(&target),
             // With its size, because the replay would fill a shorter file with zeros up to a changed page.
-            None if is_hollow(relations, path) => File::create(target)?.set_len(meta.len()),
+            None if is_omitted(relations, path) => File::create(target)?.set_len(meta.len()),
             None => fs::copy(data_dir.join(path), target).map(drop),
         }
     })?;

@@ -1,8 +1,8 @@
 //! Measures whether each file system of this member can hold the new data directory. It blocks on the disk.
 
 use crate::local::bundle::walk;
-use crate::local::hollow_copy::is_hollow;
 use crate::local::layout::{entries, tablespaces};
+use crate::local::schema_only_copy::is_omitted;
 use hathi_postgres::data_dir::disk_space;
 use std::collections::{BTreeMap, HashSet};
 use std::io;
@@ -23,7 +23,7 @@ pub fn obstacles(data_dir: &Path, relations: &HashSet<String>) -> io::Result<Vec
     let real = fs_err::canonicalize(data_dir)?;
     let beside = real.parent().unwrap_or(&real);
     walk(data_dir, &mut |path, meta| {
-        let bytes = if is_hollow(relations, path) { 0 } else { meta.len() };
+        let bytes = if is_omitted(relations, path) { 0 } else { meta.len() };
         catalogs += bytes;
         let oid = path.strip_prefix("pg_tblspc/").and_then(|rest| rest.split('/').next());
         let home = match oid.and_then(|oid| needs.get_mut(oid)) {
