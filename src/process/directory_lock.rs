@@ -50,7 +50,6 @@ impl DirectoryLock {
         // A directory that does not exist yet is marked by a later refresh.
         if lock.marked.is_empty() && data_dir.exists() {
             tracing::warn!(
-                target: "hathi::postgres",
                 "the data directory is not locked, so another agent would not be noticed: it cannot be opened, or belongs to another user"
             );
         }
@@ -156,7 +155,6 @@ fn open(path: &Path, is_directory: bool, may_create: bool) -> Option<(File, Meta
 fn mark(file: &File, byte: i64) {
     if let Err(why) = lock_command(file, libc::F_OFD_SETLK, libc::F_RDLCK, byte, 1) {
         tracing::warn!(
-            target: "hathi::postgres",
             "the data directory cannot be locked, so an agent in another container would not be noticed: {why}"
         );
     }

@@ -106,7 +106,7 @@ impl Postmaster {
             Ok(pidfd) => Some(Arc::new(pidfd)),
             Err(Errno::SRCH) => return None,
             Err(why) => {
-                tracing::warn!(target: "hathi::postgres", "no pidfd of process {}: {why}", id.pid);
+                tracing::warn!("no pidfd of process {}: {why}", id.pid);
                 None
             }
         };

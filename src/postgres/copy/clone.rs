@@ -89,7 +89,7 @@ pub(crate) fn source_conninfo(
 
 /// Logs the end of a copy in the words for which scripts search.
 pub(crate) fn log_created(method: &str) {
-    tracing::info!(target: "hathi::postgres", "replica has been created using {method}");
+    tracing::info!("replica has been created using {method}");
 }
 
 /// Makes a full copy of another server. The old data stay until it is consistent, unless they were removed before.
@@ -137,7 +137,7 @@ impl Cloner {
         let result = self.try_methods(&settings, source, by).await;
         match result {
             Ok(()) => {
-                tracing::info!(target: "hathi::postgres", "full copy done in {} ms", boottime().since(began));
+                tracing::info!("full copy done in {} ms", boottime().since(began));
                 Ok(())
             }
             Err(why) => {
@@ -175,7 +175,7 @@ impl Cloner {
             Ok::<(), PgError>(())
         };
         if let Ok(Err(why)) = tokio::time::timeout(by.left(), undo).await {
-            tracing::error!(target: "hathi::postgres", "{why}");
+            tracing::error!("{why}");
         }
     }
 
@@ -230,7 +230,7 @@ impl Cloner {
                     let why = format!(
                         "{method} needs an empty directory, and the old data cannot be renamed"
                     );
-                    tracing::info!(target: "hathi::postgres", "{why}");
+                    tracing::info!("{why}");
                     last = PgError::failed(OPERATION, why);
                     continue;
                 };
@@ -318,7 +318,7 @@ impl Cloner {
     }
 
     fn note_failure(&self, method: &str, why: &PgError) {
-        tracing::warn!(target: "hathi::postgres", "{method} made no usable copy: {why}");
+        tracing::warn!("{method} made no usable copy: {why}");
         if *why != PgError::Cancelled {
             let text = format!("{method}: {why}").chars().take(FAILURE_LIMIT).collect();
             self.copy_status.set_failure(Some(text));
@@ -345,7 +345,9 @@ impl Cloner {
             found = find => found,
             () = self.server.cancel.wait() => return None,
         };
-        let log = |why: BackupError| tracing::info!(target: "hathi::postgres", "no backup is used for the copy: {}", why.into_line());
+        let log = |why: BackupError| {
+            tracing::info!("no backup is used for the copy: {}", why.into_line())
+        };
         Some(ReplicaMethod {
             command: found.map_err(log).ok()?,
             no_params: true,
@@ -365,7 +367,7 @@ impl Cloner {
         let (words, refused) =
             basebackup_words(&settings.basebackup, program_version(settings).await);
         for name in refused {
-            tracing::error!(target: "hathi::postgres", "pg_basebackup option {name:?} is not allowed");
+            tracing::error!("pg_basebackup option {name:?} is not allowed");
         }
         let mut attempt = 0;
         loop {
@@ -402,7 +404,7 @@ impl Cloner {
                     return Err(PgError::Failed { what, why });
                 }
                 Err(why) if attempt >= 2 || why == PgError::Cancelled => return Err(why),
-                Err(why) => tracing::warn!(target: "hathi::postgres", "{why}; trying again in 5 s"),
+                Err(why) => tracing::warn!("{why}; trying again in 5 s"),
             }
             tokio::select! {
                 () = tokio::time::sleep(Duration::from_secs(5)) => {}
@@ -499,7 +501,7 @@ impl Cloner {
         self.server.set_role(Role::Uninitialized);
         let settings = self.server.settings();
         self.copy_target.preserve_own_files(&settings).await;
-        tracing::info!(target: "hathi::postgres", "removing {}", settings.data_dir.display());
+        tracing::info!("removing {}", settings.data_dir.display());
         self.copy_target.clear_data_dir(&settings).await
     }
 }

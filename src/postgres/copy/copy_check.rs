@@ -122,10 +122,7 @@ pub(crate) async fn check_copy(
             Ok(Err(UnusableCopy::NewerTimeline { .. })) if !is_last => {}
             Ok(Err(why)) => return Err(PgError::failed(OPERATION, why)),
             Err(why) if is_last => {
-                tracing::warn!(
-                    target: "hathi::postgres",
-                    "whether the new copy can follow its source is not known: {why}"
-                );
+                tracing::warn!("whether the new copy can follow its source is not known: {why}");
                 return Ok(());
             }
             Err(_) => {}
@@ -139,7 +136,7 @@ pub(crate) async fn check_copy(
 
 /// Reports a part of the check that could not run. The copy stays, and PostgreSQL judges it at its start.
 fn warn_unchecked(what: &str, why: &str) {
-    tracing::warn!(target: "hathi::postgres", "the {what} of the new copy was not checked: {why}");
+    tracing::warn!("the {what} of the new copy was not checked: {why}");
 }
 
 pub(crate) async fn timelines_of(

@@ -131,7 +131,6 @@ impl CopyStatus {
             let idle = progress.idle();
             if idle >= SILENCE && !is_logged {
                 tracing::warn!(
-                    target: "hathi::postgres",
                     "the copy shows no progress for {} s: no output and no new data; postgresql.replica_method_timeout \
                      limits this time",
                     idle.as_secs()
@@ -155,7 +154,7 @@ impl CopyStatus {
         let rows = match query.await {
             Ok(rows) => rows,
             Err(why) => {
-                tracing::debug!(target: "hathi::postgres", "the size of the source is unknown: {why}");
+                tracing::debug!("the size of the source is unknown: {why}");
                 return None;
             }
         };
@@ -168,7 +167,7 @@ impl CopyStatus {
     }
 
     pub(crate) fn report_choice(&self, kind: CopyKind, line: String) {
-        tracing::info!(target: "hathi::postgres", "{line}");
+        tracing::info!("{line}");
         *self.choice.lock() = Some((kind, line));
     }
 

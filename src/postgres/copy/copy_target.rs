@@ -144,12 +144,13 @@ impl CopyTarget {
             }
             wal_link::remember(&data_dir);
             remove_tree(&data_dir).or_else(|why| {
-                tracing::error!(target: "hathi::postgres", "removing {}: {why}", data_dir.display());
+                tracing::error!("removing {}: {why}", data_dir.display());
                 rename_tree(&data_dir).map(|_| ())
             })?;
             replaced_data::clear_places(&data_dir)?;
             unfinished_copy::attach_to_data(&data_dir)
-        }).await
+        })
+        .await
     }
 
     pub(crate) fn preserved_bootstrap(&self) -> Option<PreservedBootstrap> {

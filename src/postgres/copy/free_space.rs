@@ -131,7 +131,7 @@ impl Cloner {
         command.args(["-X", "fetch", "--progress"]);
         command
             .args(words.iter().filter(|word| SHARED_OPTIONS.iter().any(|it| word.starts_with(it))));
-        tracing::info!(target: "hathi::postgres", "reading all of {} before the old data are removed", source.name);
+        tracing::info!("reading all of {} before the old data are removed", source.name);
         let progress = LastProgress::now();
         let options = SubprocessOptions::new("pg_basebackup").cancel(&self.server.cancel).quiet();
         let ended = options.idle_limit(&progress, idle_limit(&settings)).run(command).await?;

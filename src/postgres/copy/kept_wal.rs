@@ -48,7 +48,7 @@ pub async fn keep(data_dir: &DataDirectory, settings: &PostgresSettings, source:
     };
     let kept: Result<(), String> = kept.await;
     if let Err(why) = kept {
-        tracing::error!(target: "hathi::postgres", "WAL that {} may lack is not kept: {why}", source.name);
+        tracing::error!("WAL that {} may lack is not kept: {why}", source.name);
     }
 }
 
@@ -103,7 +103,7 @@ fn keep_after_fork(
     kept_dir::create(&directory)?;
     let copied = copy_segments(&commits.segments, &directory)?;
     let summary = describe(&commits, fork, copied, &directory);
-    tracing::warn!(target: "hathi::postgres", "{summary}");
+    tracing::warn!("{summary}");
     replace(&directory.join(SUMMARY), summary.as_bytes(), 0o600)
 }
 
@@ -157,7 +157,7 @@ pub fn prune_and_list(data_dir: &Path) -> io::Result<Vec<String>> {
         let files = list_if_present(&directory)?;
         bytes += files.iter().flat_map(fs::DirEntry::metadata).map(|it| it.len()).sum::<u64>();
         if Utc::now() - written > MAX_AGE || newer > 0 && bytes > MAX_TOTAL_BYTES {
-            tracing::info!(target: "hathi::postgres", "the kept WAL in {} is removed", directory.display());
+            tracing::info!("the kept WAL in {} is removed", directory.display());
             fs_err::remove_dir_all(&directory)?;
         } else {
             summaries.extend(fs::read_to_string(directory.join(SUMMARY)));

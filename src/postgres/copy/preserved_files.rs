@@ -57,7 +57,7 @@ impl PreservedFiles {
         let saved = kept_dir::create(&kept_dir::path(data_dir))
             .and_then(|()| replace(&file, &serde_json::to_vec(&own)?, 0o600));
         if let Err(why) = saved {
-            tracing::warn!(target: "hathi::postgres", "the member's own files are kept in memory only: {why}");
+            tracing::warn!("the member's own files are kept in memory only: {why}");
         }
         own
     }
@@ -180,7 +180,7 @@ fn write_files(files: &Files) -> io::Result<()> {
                     fs_err::remove_file(path)?;
                 }
                 if replace_if_changed(path, bytes, *mode)? && !path.ends_with(LAST_START_FILE) {
-                    tracing::info!(target: "hathi::postgres", "{} stays as it was on this node", path.display());
+                    tracing::info!("{} stays as it was on this node", path.display());
                 }
                 // A file of another user has stayed as it was.
                 let file = path.metadata()?;

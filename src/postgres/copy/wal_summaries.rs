@@ -39,7 +39,6 @@ pub(crate) async fn copy_summaries(server: &ServerState, source: &ServerAddress,
         () = server.cancel.wait() => {}
         copied = copied => if let Err(why) = copied {
             tracing::warn!(
-                target: "hathi::postgres",
                 "the WAL summaries were not copied, so this member can serve delta copies only from {start} on: {why}"
             );
         }

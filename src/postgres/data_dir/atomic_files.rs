@@ -101,7 +101,7 @@ pub fn list_if_present(directory: &Path) -> io::Result<Vec<std::fs::DirEntry>> {
 pub fn linked_directories(data_dir: &Path) -> Vec<(PathBuf, PathBuf)> {
     let mut links = vec![data_dir.join("pg_wal")];
     let listed = list_if_present(&data_dir.join("pg_tblspc")).inspect_err(|why| {
-        tracing::warn!(target: "hathi::postgres", "the tablespaces are not known, and are left out: {why}");
+        tracing::warn!("the tablespaces are not known, and are left out: {why}");
     });
     if let Ok(entries) = listed {
         let numeric = |path: &PathBuf| {

@@ -233,6 +233,6 @@ pub async fn discard_stage(data_dir: &Path) {
         on_disk(move || stage.remove()).await
     };
     if let Err(why) = removed.await {
-        tracing::warn!(target: "hathi::postgres", "the files of an earlier delta copy stay: {why}");
+        tracing::warn!("the files of an earlier delta copy stay: {why}");
     }
 }

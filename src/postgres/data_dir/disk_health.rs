@@ -44,7 +44,7 @@ impl DiskHealth {
         match spawned {
             Ok(handle) => *thread = Some(handle),
             Err(why) => {
-                tracing::warn!(target: "hathi::postgres", "the disk is not monitored: {why}")
+                tracing::warn!("the disk is not monitored: {why}")
             }
         }
     }

@@ -100,7 +100,7 @@ pub fn accept_copy(data_dir: &Path, operations: &Operations, is_remote: bool) ->
     let copied = system_id(data_dir);
     if copied.is_none() {
         // The observation can also ask pg_controldata, and starts no outdated data.
-        tracing::warn!(target: "hathi::postgres", "whether the new copy is older than the last upgrade is not known");
+        tracing::warn!("whether the new copy is older than the last upgrade is not known");
     }
     let copied = copied.as_ref().map(|id| id.as_str()).or(restore.map(Restore::result_id));
     let origin = read_marks(data_dir).origin;
@@ -138,7 +138,7 @@ pub fn check(data_dir: &Path, id: &str) -> Result<Vec<PathBuf>, String> {
         }
         let mount = crate::mounts::find_within(&real).unwrap_or_else(|why| {
             // No refusal: an upgrade removes data that cannot be renamed.
-            tracing::warn!(target: "hathi::postgres", "mount points were not checked: {why}");
+            tracing::warn!("mount points were not checked: {why}");
             None
         });
         if let Some(mount) = mount {

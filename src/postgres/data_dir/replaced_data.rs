@@ -72,7 +72,7 @@ pub fn set_aside(data_dir: &Path) -> io::Result<bool> {
     replace(&mark_file(data_dir), b"", 0o600)?;
     old_data::set_aside(data_dir, ID)?;
     let old = old_data::place(data_dir, ID);
-    tracing::info!(target: "hathi::postgres", "the old data stay in {} until the new copy is consistent", old.display());
+    tracing::info!("the old data stay in {} until the new copy is consistent", old.display());
     Ok(true)
 }
 
@@ -99,7 +99,7 @@ pub fn put_back(data_dir: &Path) -> io::Result<()> {
         unfinished_copy::mark(data_dir)?;
     }
     old_data::put_back(data_dir, ID)?;
-    tracing::warn!(target: "hathi::postgres", "no consistent copy was made, so {} has its old data again", data_dir.display());
+    tracing::warn!("no consistent copy was made, so {} has its old data again", data_dir.display());
     unmark(data_dir)
 }
 
@@ -128,7 +128,7 @@ pub fn remove_if_obsolete(data_dir: &Path) -> io::Result<()> {
     for directory in aside.chain([old.clone()]).filter(|it| it.exists()) {
         fs_err::remove_dir_all(directory)?;
     }
-    tracing::info!(target: "hathi::postgres", "the new copy is consistent, and {} is removed", old.display());
+    tracing::info!("the new copy is consistent, and {} is removed", old.display());
     unmark(data_dir)
 }
 

@@ -37,7 +37,7 @@ pub fn check_room(data_dir: &Path, growth: u64, by: Deadline) -> Result<(), Stri
         }
     }
     if by.left().is_zero() {
-        tracing::warn!(target: "hathi::postgres", "the room for a second copy was checked only for a part of the files");
+        tracing::warn!("the room for a second copy was checked only for a part of the files");
     }
     Ok(())
 }

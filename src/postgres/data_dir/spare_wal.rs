@@ -101,7 +101,7 @@ fn put_back(wal: &Path, name: &str) {
         Err(_) => std::fs::hard_link(&aside, &place).and_then(|()| hathi_disk::remove(&aside)),
     };
     if let Err(why) = result {
-        tracing::warn!(target: "hathi::postgres", "{} cannot get its name back: {why}", aside.display());
+        tracing::warn!("{} cannot get its name back: {why}", aside.display());
     }
 }
 
@@ -111,7 +111,7 @@ fn delete(wal: &Path, name: &str) {
     if !is_spare(&aside, name) {
         put_back(wal, name);
     } else if let Err(why) = hathi_disk::remove(&aside) {
-        tracing::warn!(target: "hathi::postgres", "a spare WAL file is not deleted: {why}");
+        tracing::warn!("a spare WAL file is not deleted: {why}");
     }
 }
 

@@ -15,7 +15,7 @@ pub fn remove(data_dir: &Path, socket_locks: Vec<PathBuf>) {
     let files = std::iter::once(data_dir.join("postmaster.pid")).chain(socket_locks);
     for file in files.filter(|file| is_blank(file)) {
         if !is_data_dir_in_use(data_dir) && std::fs::remove_file(&file).is_ok() {
-            tracing::warn!(target: "hathi::postgres", "removed {}, which a crash has left empty", file.display());
+            tracing::warn!("removed {}, which a crash has left empty", file.display());
         }
     }
 }

@@ -50,10 +50,9 @@ pub fn make_room(data_dir: &Path, operations: &Operations) {
         let old = old.display();
         match remove(data_dir, &id) {
             Ok(()) => tracing::info!(
-                target: "hathi::postgres",
                 "{old} is removed: it shared its files with the data that are replaced"
             ),
-            Err(why) => tracing::warn!(target: "hathi::postgres", "{old} is not removed: {why}"),
+            Err(why) => tracing::warn!("{old} is not removed: {why}"),
         }
     }
 }

@@ -70,10 +70,7 @@ pub fn clear_wal(directory: &Path, data_dir: &Path, cluster: &SystemId) -> Resul
             if is_dir { std::fs::remove_dir_all(&path) } else { std::fs::remove_file(&path) };
         removed.map_err(failed)?;
     }
-    tracing::info!(
-        target: "hathi::postgres",
-        "{} contained WAL of an earlier copy and was emptied", directory.display()
-    );
+    tracing::info!("{} contained WAL of an earlier copy and was emptied", directory.display());
     Ok(())
 }
 

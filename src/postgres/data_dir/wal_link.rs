@@ -39,9 +39,9 @@ pub fn remember(data_dir: &Path) {
     let (file, text) = (note_file(data_dir), place.as_os_str().as_encoded_bytes());
     if let Err(why) = replace_if_changed(&file, text, 0o600) {
         tracing::warn!(
-            target: "hathi::postgres",
             "the link of pg_wal to {} may be lost, because {} cannot be written: {why}; set waldir in postgresql.basebackup",
-            place.display(), file.display()
+            place.display(),
+            file.display()
         );
     }
 }
@@ -71,7 +71,7 @@ pub fn link_again(data_dir: &Path) -> io::Result<()> {
         // An agent that is killed meanwhile copies again.
         unfinished_copy::mark(data_dir)?;
         if let Err(why) = clear_place(data_dir, &place).and_then(|()| copy_tree(&wal, &place)) {
-            tracing::error!(target: "hathi::postgres", "the WAL is not moved to {}: {why}", place.display());
+            tracing::error!("the WAL is not moved to {}: {why}", place.display());
             return unfinished_copy::unmark(data_dir);
         }
         fs_err::remove_dir_all(&wal)?;

@@ -165,7 +165,6 @@ impl ArchiveCatchUp {
             }
             if is_local && fetch.is_none() {
                 tracing::info!(
-                    target: "hathi::postgres",
                     "the archive takes other files and refuses {name}, so it is taken to have that file; with a \
                      restore_command the agent would check that"
                 );
@@ -279,7 +278,7 @@ impl ArchiveCatchUp {
         {
             return Ok(false);
         }
-        tracing::info!(target: "hathi::postgres", "archived {} for the former primary", file.name);
+        tracing::info!("archived {} for the former primary", file.name);
         Ok(true)
     }
 

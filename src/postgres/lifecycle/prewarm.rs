@@ -67,7 +67,7 @@ pub async fn warm_members(
                 }
                 hathi_tasks::join_all(loads).await;
             }
-            Err(why) => tracing::warn!(target: "hathi::postgres", "no pages are prewarmed: {why}"),
+            Err(why) => tracing::warn!("no pages are prewarmed: {why}"),
         }
     };
     tokio::select! {
@@ -246,7 +246,7 @@ async fn warm_member(
     by: Deadline,
 ) {
     let (name, began) = (&member.name, boottime());
-    tracing::info!(target: "hathi::postgres", "prewarming {name} before the switchover");
+    tracing::info!("prewarming {name} before the switchover");
     let mut progress = LoadProgress::default();
     for database in databases {
         if let Err(why) = load_database(server, member, database, &mut progress, by).await {
@@ -257,8 +257,8 @@ async fn warm_member(
     let done =
         format!("prewarmed {} pages on {name} in {} ms", progress.pages, boottime().since(began));
     match progress.error {
-        None => tracing::info!(target: "hathi::postgres", "{done}"),
-        Some(why) => tracing::warn!(target: "hathi::postgres", "{done}, but not all: {why}"),
+        None => tracing::info!("{done}"),
+        Some(why) => tracing::warn!("{done}, but not all: {why}"),
     }
 }
 

@@ -69,7 +69,6 @@ impl SingleUserMode {
     pub async fn unlock_superuser(&self, settings: &Arc<PostgresSettings>) -> Result<(), PgError> {
         let name = settings.superuser.username.clone().unwrap_or_else(operating_system_user);
         tracing::warn!(
-            target: "hathi::postgres",
             "no superuser of the restored backup may log in: {name} is given that right, in single-user mode"
         );
         let command = self.single_user_command(settings).await?;

@@ -38,7 +38,7 @@ pub async fn write(data_dir: PathBuf, skipped: &[Timeline]) -> Result<Vec<String
 /// and fail.
 pub(crate) async fn remove_unused(data_dir: PathBuf) {
     if let Some(Err(why)) = run_blocking(move || remove_newest(&data_dir.join("pg_wal"))).await {
-        tracing::warn!(target: "hathi::postgres", "the history files of an unfinished promotion stay: {why}");
+        tracing::warn!("the history files of an unfinished promotion stay: {why}");
     }
 }
 
@@ -75,7 +75,6 @@ impl Archiver {
                 self.server.settings().data_dir.join(format!("pg_wal/archive_status/{name}.ready"));
             if let Err(why) = try_blocking("archive", move || create_signal_file(&mark)).await {
                 tracing::warn!(
-                    target: "hathi::postgres",
                     "{name} is not archived, so a recovery to the latest timeline would end before it; copy it from pg_wal: {why}"
                 );
             }

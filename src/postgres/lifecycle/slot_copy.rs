@@ -127,10 +127,7 @@ impl SlotCopier {
         };
         let names: Vec<&str> = files.keys().map(String::as_str).collect();
         let names = names.join(", ");
-        tracing::info!(
-            target: "hathi::postgres",
-            "PostgreSQL restarts, to have the logical slots of the leader: {names}"
-        );
+        tracing::info!("PostgreSQL restarts, to have the logical slots of the leader: {names}");
         let _busy = self.server.mark_busy();
         self.server.set_state(State::Restarting);
         self.callbacks.expect_restart();

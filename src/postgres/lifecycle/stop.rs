@@ -178,7 +178,7 @@ impl Stopper {
             let is_stuck = watcher.as_ref().is_some_and(|watcher| watcher.is_stuck);
             let late = how.immediate_at.is_some_and(|at| now >= at);
             if signalled == StopMode::Fast && (late || is_stuck) {
-                tracing::warn!(target: "hathi::postgres", "the stop takes too long; stopping immediately");
+                tracing::warn!("the stop takes too long; stopping immediately");
                 signalled = StopMode::Immediate;
                 // Wait for the same time again, then kill.
                 kill_at = Some(now.plus(now.since(began).clamp(500, KILL_DELAY_MS)));
@@ -189,7 +189,7 @@ impl Stopper {
             }
             // A postmaster that is stopped by a signal acts on no other one but SIGKILL.
             if kill_at.take_if(|at| now >= *at || postmaster.is_frozen()).is_some() {
-                tracing::warn!(target: "hathi::postgres", "the immediate stop takes too long; killing");
+                tracing::warn!("the immediate stop takes too long; killing");
                 kill_tree(&postmaster).await;
                 report_kill_at = Some(now.plus(KILLED_REPORT_MS));
             }
@@ -309,7 +309,7 @@ impl Stopper {
         let work = self.run_checkpoints(checkpoint_before_shutdown(version), by);
         tokio::select! {
             result = work => if let Err(why) = result {
-                tracing::warn!(target: "hathi::postgres", "checkpoint before the stop: {why}");
+                tracing::warn!("checkpoint before the stop: {why}");
             },
             () = wait_for_exit(postmaster) => {}
         }
@@ -353,7 +353,7 @@ impl Stopper {
         if let Ok(done) = tokio::time::timeout(tolerated_delay, &mut work).await {
             return done;
         }
-        tracing::info!(target: "hathi::postgres", "before the stop: waiting for {what}");
+        tracing::info!("before the stop: waiting for {what}");
         *self.memory.waits_for.lock() = Some(what.to_owned());
         let done = work.await;
         *self.memory.waits_for.lock() = None;

@@ -52,7 +52,7 @@ impl LocalPostgres {
             if let Some(before) = awaited
                 && let Err(why) = hasten(&session, &report, before, by).await
             {
-                tracing::debug!(target: "hathi::postgres", "the slots or the archive take their time: {why}");
+                tracing::debug!("the slots or the archive take their time: {why}");
             }
             Ok::<_, SqlError>(report)
         };

@@ -231,7 +231,7 @@ impl<'a> SubprocessOptions<'a> {
             return Ok(());
         }
         if !is_logged && !ended.last_lines.is_empty() {
-            tracing::warn!(target: "hathi::postgres", "{what}: {}", ended.last_lines);
+            tracing::warn!("{what}: {}", ended.last_lines);
         }
         Err(PgError::Failed {
             what,
@@ -304,9 +304,9 @@ async fn read(pipe: impl AsyncRead + Unpin, output: Output) {
         match log {
             // One line a second, for hours.
             Some(what) if is_progress(text) => {
-                tracing::debug!(target: "hathi::postgres", "{what}: {text}");
+                tracing::debug!("{what}: {text}");
             }
-            Some(what) => tracing::info!(target: "hathi::postgres", "{what}: {text}"),
+            Some(what) => tracing::info!("{what}: {text}"),
             None => {}
         }
         let mut lines = last.lock();

@@ -79,7 +79,7 @@ impl QueuedCallbacks {
     fn record_outcome(&mut self, action: CallbackAction, outcome: Result<(), PgError>) {
         self.failure = outcome.err().map(|why| (action, format!("the callback {why}")));
         if let Some((_, what)) = &self.failure {
-            tracing::error!(target: "hathi::postgres", "{what}");
+            tracing::error!("{what}");
         }
     }
 }
@@ -102,7 +102,6 @@ async fn run_queue(
         loop {
             if !queue.lock().waiting.is_empty() {
                 tracing::warn!(
-                    target: "hathi::postgres",
                     "{} takes longer than {} s and another callback waits: it is ended",
                     action.key(),
                     timeout.as_secs()
@@ -125,7 +124,7 @@ async fn run_callback_script(
     running_scripts: &RunningScripts,
 ) {
     let _running = running_scripts.register(action.key());
-    tracing::debug!(target: "hathi::postgres", action = action.key(), "callback");
+    tracing::debug!(action = action.key(), "callback");
     let outcome = match command.spawn() {
         Ok(child) => match Reaper::of_callback(child).wait().await {
             Ok(status) if status.success() => Ok(()),
@@ -327,7 +326,7 @@ impl CallbackRunner {
         text: &str,
         mut options: SubprocessOptions<'_>,
     ) -> Result<(), PgError> {
-        let warn = |why: &PgError| tracing::warn!(target: "hathi::postgres", "{why}");
+        let warn = |why: &PgError| tracing::warn!("{why}");
         let command = command_line(options.what, text).inspect_err(warn)?;
         if let seconds @ 1.. = self.server.settings().script_timeout {
             let limit = Deadline::in_ms(u64::from(seconds) * 1000);

@@ -51,7 +51,7 @@ impl PasswordChanger {
             match self.stored_passwords(session, by).await {
                 Ok(stored_passwords) => stored_passwords,
                 Err(why) => {
-                    tracing::debug!(target: "hathi::postgres", "the passwords in force: {why}");
+                    tracing::debug!("the passwords in force: {why}");
                     return;
                 }
             }
@@ -131,7 +131,7 @@ impl PasswordChanger {
             .await;
         if let Err(why) = written {
             // The next cycle finds the difference.
-            tracing::debug!(target: "hathi::postgres", "{why}");
+            tracing::debug!("{why}");
         }
     }
 
@@ -194,8 +194,8 @@ impl PasswordChanger {
         session.run(&statements.join("; "), by).await?;
         let names: Vec<&str> = new.keys().map(String::as_str).collect();
         tracing::info!(
-            target: "hathi::postgres",
-            "the new passwords of postgresql.authentication are in force: {}", names.join(", ")
+            "the new passwords of postgresql.authentication are in force: {}",
+            names.join(", ")
         );
         Ok(())
     }

@@ -153,7 +153,7 @@ impl Profiler {
             match read_database(&target, by).await {
                 Ok(read) => *values = read,
                 Err(why) => {
-                    tracing::debug!(target: "hathi::postgres", "the database {} is not compared: {why}", target.dbname)
+                    tracing::debug!("the database {} is not compared: {why}", target.dbname)
                 }
             }
         }

@@ -89,7 +89,7 @@ impl ServerState {
     pub fn set_state(&self, state: State) {
         let mut published = self.published.lock();
         if published.state != state {
-            tracing::debug!(target: "hathi::postgres", from = %published.state, to = %state, "state");
+            tracing::debug!(from = %published.state, to = %state, "state");
             published.state = state;
             published.since = boottime();
         }
@@ -131,7 +131,7 @@ impl ServerState {
         let now = boottime();
         warnings.retain(|(_, at)| now.since(*at) < LOG_REPEAT_MS);
         if warnings.iter().all(|(text, _)| *text != warning) {
-            tracing::warn!(target: "hathi::postgres", "{warning}");
+            tracing::warn!("{warning}");
             warnings.truncate(MAX_LOGGED_ERRORS - 1);
             warnings.insert(0, (warning, now));
         }

@@ -194,7 +194,7 @@ impl StopWatcher {
         });
         if again {
             let seconds = std::time::Duration::from_millis(waited_ms).as_secs_f32();
-            tracing::warn!(target: "hathi::postgres", "the stop has waited {seconds:.1} s for {text}");
+            tracing::warn!("the stop has waited {seconds:.1} s for {text}");
             self.last_logged = Some((text.to_owned(), now));
         }
     }

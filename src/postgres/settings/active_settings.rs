@@ -203,7 +203,7 @@ impl ActiveSettings {
                 None => Ok(()),
             });
             if let Some(Err(why)) = saved.await {
-                tracing::debug!(target: "hathi::postgres", "the passwords for the next agent: {why}");
+                tracing::debug!("the passwords for the next agent: {why}");
             }
         });
     }
@@ -268,7 +268,7 @@ impl ActiveSettings {
             replace_if_changed(&path, &text, 0o600)
         });
         if let Some(Err(why)) = saved.await {
-            tracing::debug!(target: "hathi::postgres", "{LAST_START_FILE}: {why}");
+            tracing::debug!("{LAST_START_FILE}: {why}");
         }
     }
 }

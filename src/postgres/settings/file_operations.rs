@@ -83,9 +83,9 @@ fn rewrite(settings: &PostgresSettings, path: &Path, text: &[u8]) -> io::Result<
             Err(_) => std::fs::rename(path, &backup_path)?,
         }
         tracing::info!(
-            target: "hathi::postgres",
             "{} is replaced by what is configured; it was written by others and stays as {}",
-            path.display(), backup_path.display()
+            path.display(),
+            backup_path.display()
         );
     }
     replace(path, text, mode).map(|()| true)
@@ -121,7 +121,6 @@ pub fn ensure_access_file(settings: &PostgresSettings) -> io::Result<()> {
     let mut lines = settings.bootstrap.pg_hba.clone();
     if lines.is_empty() {
         tracing::warn!(
-            target: "hathi::postgres",
             "the backup has no pg_hba.conf and postgresql.pg_hba is not set: only this machine is let in"
         );
         lines.push(format!("local all all {method}"));
@@ -172,7 +171,6 @@ pub fn ensure_base(settings: &PostgresSettings) -> io::Result<()> {
         }
         _ => {
             tracing::error!(
-                target: "hathi::postgres",
                 "{} is missing and there is no original to take it from; an empty one is made",
                 base.display()
             );

@@ -324,8 +324,8 @@ impl StartMemory {
         reverted.release_changed(&configured);
         if !reverted.is_empty() {
             tracing::warn!(
-                target: "hathi::postgres",
-                "still not in force, because PostgreSQL refused it: {}", reverted.text(&configured)
+                "still not in force, because PostgreSQL refused it: {}",
+                reverted.text(&configured)
             );
         }
         Self {

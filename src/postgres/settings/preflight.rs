@@ -208,7 +208,7 @@ fn check_port(settings: &PostgresSettings) -> Result<(), String> {
             }
             // PostgreSQL's start decides.
             Err(why) => {
-                tracing::warn!(target: "hathi::postgres", "whether the port on {host} is free is not known: {why}")
+                tracing::warn!("whether the port on {host} is free is not known: {why}")
             }
             Ok(_) => {}
         }

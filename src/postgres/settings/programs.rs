@@ -84,7 +84,7 @@ pub(crate) fn note_used(
     let lines: Vec<_> = all.filter(|it| seen.insert(*it)).map(Path::to_string_lossy).collect();
     let file = used_file(settings);
     if let Err(why) = replace_if_changed(&file, lines.join("\n").as_bytes(), 0o600) {
-        tracing::warn!(target: "hathi::postgres", "{}: {why}; set postgresql.bin_dir to the programs in use", file.display());
+        tracing::warn!("{}: {why}; set postgresql.bin_dir to the programs in use", file.display());
     }
 }
 

@@ -13,12 +13,10 @@ pub async fn discard(data_dir: &Path) {
     let slot = data_dir.join("pg_replslot").join(CONFLICT_SLOT);
     // One step, so no crash leaves half a slot. The start removes directories whose names end in `.tmp`.
     match run_blocking(move || std::fs::rename(&slot, slot.with_extension("tmp"))).await {
-        Some(Ok(())) => tracing::info!(
-            target: "hathi::postgres",
-            "removed the slot {CONFLICT_SLOT} of this server's time as a primary"
-        ),
+        Some(Ok(())) => {
+            tracing::info!("removed the slot {CONFLICT_SLOT} of this server's time as a primary")
+        }
         Some(Err(why)) if why.kind() != ErrorKind::NotFound => tracing::warn!(
-            target: "hathi::postgres",
             "the slot {CONFLICT_SLOT} could not be removed, and holds up VACUUM on the leader: {why}"
         ),
         Some(Err(_)) | None => {}

@@ -55,7 +55,7 @@ impl SlotManager {
             && here.rows(READY_SLOTS_QUERY, soon).await.is_ok_and(|rows| !rows.is_empty())
             && let Err(why) = here.run(SNAPSHOT_QUERY, soon).await
         {
-            tracing::debug!(target: "hathi::postgres", "{OPERATION}: {why}");
+            tracing::debug!("{OPERATION}: {why}");
         }
         let there = connect_to_member(&self.server, member, by)
             .await
@@ -113,10 +113,10 @@ impl SlotManager {
             return Ok(());
         }
         tracing::info!(
-            target: "hathi::postgres",
             "dropped the failover slots {} of this server's time as a primary, so that PostgreSQL copies \
              those of {}",
-            dropped.join(", "), leader.name
+            dropped.join(", "),
+            leader.name
         );
         // Until the slots are copied, their consumers could not continue here.
         synchronize(&here, by).await.map_err(|why| format!("{OPERATION}: {why}"))
@@ -157,7 +157,7 @@ pub async fn synchronize(standby: &Session, by: Deadline) -> Result<(), SqlError
         match standby.run(query, by).await {
             Ok(()) => return Ok(()),
             Err(why) if why.code().is_none() => return Err(why),
-            Err(why) => tracing::debug!(target: "hathi::postgres", "{OPERATION}: {why}"),
+            Err(why) => tracing::debug!("{OPERATION}: {why}"),
         }
     }
     Ok(())

@@ -123,7 +123,6 @@ async fn apply_plan_now(
                 (None, None) => continue,
                 (None, Some(why)) => {
                     tracing::warn!(
-                        target: "hathi::postgres",
                         "the logical slot {name} was lost ({why}), and a new one will replace it; its consumer \
                          misses the changes after {}",
                         slot.confirmed.unwrap_or_default()
@@ -146,7 +145,7 @@ async fn apply_plan_now(
             Some(slot) if slot.active => continue,
             Some(slot) => {
                 if let Some(why) = slot.is_useless() {
-                    tracing::info!(target: "hathi::postgres", "the slot {name} {why}: creating it again");
+                    tracing::info!("the slot {name} {why}: creating it again");
                     defer_server_error(session.run(&drop_slot_query(name), by).await)?;
                     create_slot_query(name)
                 } else if let (Some(to), Some(restart)) = (position, slot.restart)
@@ -171,7 +170,7 @@ async fn apply_plan_now(
         }
         let dropped = session.run(&drop_slot_query(name), by).await;
         if dropped.is_ok() {
-            tracing::info!(target: "hathi::postgres", "the slot {name} is no longer needed, and was dropped");
+            tracing::info!("the slot {name} is no longer needed, and was dropped");
         }
         defer_server_error(dropped)?;
     }

@@ -97,7 +97,7 @@ pub async fn restore_slots(
         match slot_files_after_rewind(server, source, &own.logical).await {
             Ok(logical) => files.extend(logical),
             Err(why) => {
-                tracing::info!(target: "hathi::postgres", "logical slots after pg_rewind: {why}")
+                tracing::info!("logical slots after pg_rewind: {why}")
             }
         }
     }
@@ -110,11 +110,11 @@ pub async fn restore_slots(
     let written = run_blocking(move || write_missing(&data_dir, &files)).await;
     match written {
         Some(Ok(names)) if !names.is_empty() => tracing::info!(
-            target: "hathi::postgres",
-            "pg_rewind removed the replication slots; created again: {}", names.join(", ")
+            "pg_rewind removed the replication slots; created again: {}",
+            names.join(", ")
         ),
         Some(Err(why)) => {
-            tracing::warn!(target: "hathi::postgres", "replication slots after pg_rewind: {why}");
+            tracing::warn!("replication slots after pg_rewind: {why}");
         }
         Some(Ok(_)) | None => {}
     }

@@ -48,10 +48,9 @@ impl SlotManager {
                 }
             };
             match standby.report_needed_rows(name, catalog, flushed, by).await {
-                Ok(()) => tracing::info!(
-                    target: "hathi::postgres",
-                    "the slot {name} has no reader and keeps no dead rows any more"
-                ),
+                Ok(()) => {
+                    tracing::info!("the slot {name} has no reader and keeps no dead rows any more")
+                }
                 Err(why) if why.code() == Some(SLOT_IS_ACTIVE) => {}
                 Err(why) => return Err(why),
             }

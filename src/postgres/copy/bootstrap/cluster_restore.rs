@@ -199,8 +199,8 @@ fn set_aside(data_dir: &Path, id: &str) -> io::Result<()> {
     old_data::set_aside(data_dir, id)?;
     let place = old_data::place(data_dir, id);
     tracing::warn!(
-        target: "hathi::postgres",
-        "the data from before the restore are in {}; delete them when they are no longer needed", place.display()
+        "the data from before the restore are in {}; delete them when they are no longer needed",
+        place.display()
     );
     Ok(())
 }

@@ -136,7 +136,7 @@ pub(super) fn leave_archive(settings: &PostgresSettings) -> io::Result<()> {
                 text.extend(line);
             }
             replace(file, &text, mode_for(data_dir, file))?;
-            tracing::warn!(target: "hathi::postgres", "the original's archive is turned off in {}", file.display());
+            tracing::warn!("the original's archive is turned off in {}", file.display());
         }
     }
     Ok(())

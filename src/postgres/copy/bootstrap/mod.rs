@@ -295,12 +295,8 @@ impl Bootstrapper {
             }
         });
         match work.await? {
-            Some(aside) => tracing::info!(
-                target: "hathi::postgres",
-                "the failed data directory is now {}", aside.display()
-            ),
+            Some(aside) => tracing::info!("the failed data directory is now {}", aside.display()),
             None => tracing::warn!(
-                target: "hathi::postgres",
                 "{} is kept: the next start goes on with it, once \
                  the cause of the failure is fixed; to start over, remove the directory",
                 self.server.settings().data_dir.display()
@@ -323,7 +319,7 @@ fn set_unfinished_aside(data_dir: &Path) -> std::io::Result<()> {
             "{what}; otherwise empty it, because it cannot be renamed: {why}"
         ))
     })?;
-    tracing::warn!(target: "hathi::postgres", "an unfinished copy is now {}", aside.display());
+    tracing::warn!("an unfinished copy is now {}", aside.display());
     Ok(())
 }
 

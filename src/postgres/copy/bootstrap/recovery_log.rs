@@ -78,7 +78,7 @@ fn copy_lines(log: &Path, offset: u64) -> io::Result<u64> {
     let whole = bytes.iter().rposition(|byte| *byte == b'\n').map_or(bytes.len(), |at| at + 1);
     bytes.truncate(whole);
     for line in String::from_utf8_lossy(&bytes).lines() {
-        tracing::info!(target: "hathi::postgres", "recovery: {line}");
+        tracing::info!("recovery: {line}");
     }
     Ok(whole as u64)
 }

@@ -64,9 +64,9 @@ impl Bootstrapper {
         let step = match step.flatten() {
             Some(step) => {
                 tracing::info!(
-                    target: "hathi::postgres",
                     "{} is {}: the bootstrap goes on from there; remove the directory to start over",
-                    settings.data_dir.display(), step.word()
+                    settings.data_dir.display(),
+                    step.word()
                 );
                 step
             }
@@ -167,7 +167,7 @@ impl Bootstrapper {
                     let set = users::set_users(&session, settings, logins, by).await;
                     set.map_err(|why| PgError::failed("setting the superuser's password", why))?;
                     for change in isolation::isolate(settings, &session).await? {
-                        tracing::warn!(target: "hathi::postgres", "{change}");
+                        tracing::warn!("{change}");
                     }
                     drop(session);
                     return self.stop_recovered_server(server).await;
@@ -192,7 +192,6 @@ impl Bootstrapper {
                         return Err(why);
                     }
                     tracing::info!(
-                        target: "hathi::postgres",
                         "the recovered WAL requires larger settings: PostgreSQL restarts with them"
                     );
                 }
@@ -227,7 +226,7 @@ impl Bootstrapper {
                     match read_parameter(&self.server.cancel, settings, &name).await {
                         // The start reports a configuration that is wrong.
                         Err(why @ PgError::Failed { .. }) => {
-                            tracing::warn!(target: "hathi::postgres", "the recovery target is not known: {why}");
+                            tracing::warn!("the recovery target is not known: {why}");
                             return Ok(false);
                         }
                         read => read?,
@@ -269,7 +268,6 @@ impl Bootstrapper {
                     Ok((_, RecoveryState::Paused)) if !is_logged => {
                         is_logged = true;
                         tracing::warn!(
-                            target: "hathi::postgres",
                             "PostgreSQL waits at its recovery target; check the data, then resume: psql -h {} -p {} \
                              -U {} -c 'SELECT pg_wal_replay_resume()' postgres",
                             settings.data_dir.join(RESTORE_DIR).display(),
@@ -284,7 +282,7 @@ impl Bootstrapper {
                     Err(why) => {
                         let why = why.to_string();
                         if last.as_ref() != Some(&why) {
-                            tracing::warn!(target: "hathi::postgres", "the restored server: {why}");
+                            tracing::warn!("the restored server: {why}");
                             last = Some(why);
                         }
                     }

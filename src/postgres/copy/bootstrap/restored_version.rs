@@ -57,7 +57,6 @@ impl Bootstrapper {
         };
         if let Err(why) = ran {
             tracing::error!(
-                target: "hathi::postgres",
                 "run the archive hook of the upgrade by hand, because WAL may not be archived until then: {why}"
             );
         }

@@ -81,7 +81,7 @@ async fn run(command: Command, failure: &str, by: Option<Deadline>) -> Result<()
     let options = SubprocessOptions { by, ..SubprocessOptions::new(OPERATION).quiet().tethered() };
     let ended = options.run(command).await.map_err(|why| format!("{failure}: {why}"))?;
     for line in ended.stdout.lines() {
-        tracing::info!(target: "hathi::postgres", "backup: {line}");
+        tracing::info!("backup: {line}");
     }
     match ended.status.code() {
         Some(0) => Ok(()),

@@ -155,7 +155,7 @@ impl Rewinder {
         }
         if let Ok(session) = Session::open(target, by).await {
             let result = session.run("CHECKPOINT", by).await;
-            tracing::info!(target: "hathi::postgres", asked = ?result, "asked {} for a checkpoint", source.name);
+            tracing::info!(asked = ?result, "asked {} for a checkpoint", source.name);
         }
     }
 }

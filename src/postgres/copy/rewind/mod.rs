@@ -78,7 +78,10 @@ impl Rewinder {
                 if control.min_recovery_timeline == Some(history.timeline)
                     || (!is_inconsistent && is_before_fork(&control, &history.ends))
                 {
-                    tracing::info!(target: "hathi::postgres", "no rewind, as this standby has not diverged from {}", source.name);
+                    tracing::info!(
+                        "no rewind, as this standby has not diverged from {}",
+                        source.name
+                    );
                     return Ok(());
                 }
                 if is_inconsistent {
@@ -146,7 +149,7 @@ impl Rewinder {
         let restore = match read_parameter(&self.server.cancel, settings, "restore_command").await {
             // pg_rewind itself fails if it lacks WAL.
             Err(why @ PgError::Failed { .. }) => {
-                tracing::warn!(target: "hathi::postgres", "pg_rewind runs without restore_command: {why}");
+                tracing::warn!("pg_rewind runs without restore_command: {why}");
                 String::new()
             }
             read => read?,
@@ -239,7 +242,7 @@ impl Rewinder {
             "this server has not become consistent since it got files of timeline {timeline}, so it needs a new copy"
         );
         // The next cycle only knows the mark.
-        tracing::warn!(target: "hathi::postgres", "{why}");
+        tracing::warn!("{why}");
         Err(PgError::failed(OPERATION, why))
     }
 

@@ -122,7 +122,6 @@ impl Archiver {
                     Err(why) => {
                         if last_failure.as_ref() != Some(&why) {
                             tracing::warn!(
-                                target: "hathi::postgres",
                                 "{name} was not archived while this server was the primary, and still cannot be: {why}"
                             );
                         }
@@ -134,7 +133,6 @@ impl Archiver {
             if archived > 0 {
                 pause = PAUSES.0;
                 tracing::info!(
-                    target: "hathi::postgres",
                     "archived {archived} files of WAL that waited since this server was the primary"
                 );
             }
@@ -168,7 +166,7 @@ impl Archiver {
             Err(PgError::Cancelled) => return Err(PgError::Cancelled),
             // Like a command that fails: after a failed rewind the whole data directory may be removed.
             Err(why) => {
-                tracing::warn!(target: "hathi::postgres", "{UNKNOWN_COMMAND}: {why}");
+                tracing::warn!("{UNKNOWN_COMMAND}: {why}");
                 return Ok(());
             }
         };
@@ -184,7 +182,7 @@ impl Archiver {
             match run {
                 Ok(()) => drop(mark_archived(&settings.data_dir, &segment).await),
                 Err(PgError::Cancelled) => return Err(PgError::Cancelled),
-                Err(why) => tracing::warn!(target: "hathi::postgres", %segment, "{why}"),
+                Err(why) => tracing::warn!(%segment, "{why}"),
             }
         }
         Ok(())
@@ -204,7 +202,7 @@ impl Archiver {
             wal.mark_replaced_done(&wal.read_history()?)
         });
         if let Some(Err(why)) = marked.await {
-            tracing::warn!(target: "hathi::postgres", "replaced WAL cannot be marked as archived: {why}");
+            tracing::warn!("replaced WAL cannot be marked as archived: {why}");
         }
     }
 
@@ -256,7 +254,7 @@ async fn mark_archived(data_dir: &Path, name: &str) -> Option<std::io::Result<()
 /// Returns the files that are marked as ready and exist, and warns if the marks cannot be listed. Blocks on the disk.
 fn ready_files(wal: &Path) -> impl Iterator<Item = String> {
     let entries = list_if_present(&wal.join("archive_status")).unwrap_or_else(|why| {
-        tracing::warn!(target: "hathi::postgres", "whether WAL waits for the archive is not known: {why}");
+        tracing::warn!("whether WAL waits for the archive is not known: {why}");
         Vec::new()
     });
     let name =

@@ -57,7 +57,7 @@ impl Promoter {
         if matches!(self.config_files.rewrite_configuration().await, Ok(true))
             && self.supervisor.signal_reload().await.is_ok()
         {
-            tracing::info!(target: "hathi::postgres", "the promotion waits for the replay of the WAL in pg_wal");
+            tracing::info!("the promotion waits for the replay of the WAL in pg_wal");
             // The postmaster passes the reload on as well, but nothing shows when it has done so.
             self.supervisor.signal_startup(Signal::HUP).await;
         }
@@ -85,7 +85,7 @@ impl Promoter {
         let moved =
             run_blocking_until(by, move || spare_wal::move_aside(&wal, &spare, limit)).await;
         if let Some(count @ 1..) = moved {
-            tracing::info!(target: "hathi::postgres", "{count} spare WAL files will be deleted after the promotion");
+            tracing::info!("{count} spare WAL files will be deleted after the promotion");
         }
         spare_wal::delete_later(&data_dir, postmaster.clone());
     }

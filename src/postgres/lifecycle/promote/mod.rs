@@ -70,7 +70,9 @@ impl Promoter {
                     tokio::time::sleep(Duration::from_millis(50)).await;
                 }
             });
-            tracing::info!(target: "hathi::postgres", "the promotion passes over the timelines up to {last}, which may be in use");
+            tracing::info!(
+                "the promotion passes over the timelines up to {last}, which may be in use"
+            );
         }
         let file = settings.data_dir.join("promote");
         try_blocking(OPERATION, move || create_signal_file(&file)).await?;

@@ -118,10 +118,7 @@ impl Starter {
     ) -> Result<StartOutcome, PgError> {
         self.supervisor.session.close();
         if let Some(postmaster) = self.supervisor.find_postmaster().await {
-            tracing::error!(
-                target: "hathi::postgres", pid = postmaster.id.pid,
-                "PostgreSQL is already running"
-            );
+            tracing::error!(pid = postmaster.id.pid, "PostgreSQL is already running");
             self.server.set_state(state);
             *was_launched = true;
             return self.wait_until_ready(&postmaster, by).await;
@@ -265,7 +262,6 @@ impl Starter {
                 Some(control) => raise_to_control(control, &mut parameters),
                 None => {
                     tracing::warn!(
-                        target: "hathi::postgres",
                         "pg_control cannot be read: limits below the primary's would end the start"
                     );
                     BTreeMap::new()
@@ -365,7 +361,7 @@ impl Starter {
                     Err(why @ (SqlError::Server { .. } | SqlError::Other(_))) => {
                         // The server accepts connections, but rejects the agent. Only the operator can
                         // correct that.
-                        tracing::warn!(target: "hathi::postgres", "cannot log in as superuser: {why}");
+                        tracing::warn!("cannot log in as superuser: {why}");
                         if status.as_deref() == Some("ready") {
                             self.complete_start();
                             return Ok(StartOutcome::Ready);

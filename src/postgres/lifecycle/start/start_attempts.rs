@@ -298,7 +298,7 @@ impl Starter {
                 (failed.auto_conf.clone(), change.disabled_lines.clone());
             let written = run_blocking(move || auto_conf.write_without(&disabled_lines)).await;
             if let Some(Err(why)) = written {
-                tracing::warn!(target: "hathi::postgres", "postgresql.auto.conf: {why}");
+                tracing::warn!("postgresql.auto.conf: {why}");
             }
         }
         failed.current = change;
@@ -334,7 +334,6 @@ impl Starter {
         let lasting_change = failed.current.outlasting_start(failed.refusal.is_some());
         if lasting_change != failed.current {
             tracing::warn!(
-                target: "hathi::postgres",
                 "PostgreSQL did not start as configured, and has started with earlier values. The configured ones \
                  take effect as far as a reload can, and the next start tries them again. The reason: {reason}"
             );
@@ -352,12 +351,10 @@ impl Starter {
         }
         match run_blocking(move || auto_conf.save_refused_lines(&current.disabled_lines)).await {
             Some(Ok(lines)) => tracing::warn!(
-                target: "hathi::postgres",
                 "PostgreSQL does not start with {lines}, and runs without it. What was set aside is kept in \
                  postgresql.auto.conf.refused; correct it and set it again with ALTER SYSTEM. The reason: {reason}"
             ),
             Some(Err(why)) => tracing::error!(
-                target: "hathi::postgres",
                 "PostgreSQL runs without entries of postgresql.auto.conf, which are comments there now. They could \
                  not be copied to postgresql.auto.conf.refused: {why}"
             ),

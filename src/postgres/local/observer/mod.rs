@@ -347,11 +347,10 @@ impl Observer {
         let Some(session) = session_guard.as_ref() else { return };
         match session.rows(&sql, by).await {
             Ok(rows) if !rows.is_empty() => tracing::warn!(
-                target: "hathi::postgres",
                 "replay waits for larger settings; resumed, so that the server restarts with them"
             ),
             Ok(_) => {}
-            Err(why) => tracing::debug!(target: "hathi::postgres", "resuming the replay: {why}"),
+            Err(why) => tracing::debug!("resuming the replay: {why}"),
         }
     }
 
@@ -396,7 +395,7 @@ impl Observer {
                 // Only the HA loop knows whether this is the standby leader.
                 observer.server.mark_settings_due();
             } else if let Err(why) = observer.config_files.apply_configuration().await {
-                tracing::error!(target: "hathi::postgres", "joining the running server: {why}");
+                tracing::error!("joining the running server: {why}");
             }
         });
     }
@@ -405,7 +404,7 @@ impl Observer {
     fn adopt_postmaster(&self, id: hathi_process::ProcessId) -> Option<hathi_process::Postmaster> {
         let postmaster = self.supervisor.track_postmaster(id)?;
         if !self.server.is_busy() {
-            tracing::info!(target: "hathi::postgres", pid = id.pid, "joining a running PostgreSQL");
+            tracing::info!(pid = id.pid, "joining a running PostgreSQL");
             self.memory.is_joining_server.store(true, Ordering::Release);
             self.callbacks.expect_start();
             if self.server.state() != State::Restarting {
@@ -442,7 +441,7 @@ pub(crate) fn stop_abandoned_server(server: hathi_process::ProcessId) {
     if let Some(server) = Postmaster::open(server)
         && let Err(why) = server.signal(Signal::INT)
     {
-        tracing::warn!(target: "hathi::postgres", "a server that an earlier agent started: {why}");
+        tracing::warn!("a server that an earlier agent started: {why}");
     }
 }
 

@@ -97,7 +97,7 @@ impl ParameterChecker {
         let write = adapted.clone();
         let written = run_blocking(move || write_files(&write, &accepted)).await;
         if let Some(Err(why)) = written {
-            tracing::warn!(target: "hathi::postgres", "leaving out what PostgreSQL refuses: {why}");
+            tracing::warn!("leaving out what PostgreSQL refuses: {why}");
         }
         adapted
     }
@@ -167,7 +167,7 @@ impl ParameterChecker {
         let before = std::mem::replace(&mut *self.memory.logged_remarks.lock(), remarks.to_vec());
         (self.hooks.on_refusals)(remarks);
         for remark in remarks.iter().filter(|remark| !before.contains(remark)) {
-            tracing::warn!(target: "hathi::postgres", "{remark}");
+            tracing::warn!("{remark}");
         }
     }
 

@@ -22,7 +22,6 @@ impl ParameterChecker {
         let is_reliable = is_reliable(&String::from_utf8_lossy(&output.stdout));
         if !is_reliable {
             tracing::warn!(
-                target: "hathi::postgres",
                 "summarize_wal is not switched on, so this member serves no delta copies: update PostgreSQL to 17.12, \
                  18.6 or later, or set postgresql.delta_copy to off"
             );

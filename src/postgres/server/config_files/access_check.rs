@@ -86,7 +86,6 @@ impl ConfigFiles {
             match others.into_iter().find(is_usable) {
                 Some(lines) => {
                     tracing::warn!(
-                        target: "hathi::postgres",
                         "postgresql.{section} is not in force, the last accepted {key}.conf stays: {refusal}"
                     );
                     self.server
@@ -96,7 +95,6 @@ impl ConfigFiles {
                 }
                 None => {
                     tracing::warn!(
-                        target: "hathi::postgres",
                         "postgresql.{section} has to be corrected before the next start: {refusal}"
                     );
                     if verdict == AccessVerdict::Accepted {

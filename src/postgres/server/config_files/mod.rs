@@ -280,7 +280,7 @@ impl ConfigFiles {
                 .map_err(|why| format!("pg_hba.conf: {why}"))?;
             let changed = write_all(&settings, &recovery, targets, &parameters)?;
             if is_locked_out && let Err(why) = client_lockout::set(&settings, true) {
-                tracing::warn!(target: "hathi::postgres", "clients may connect before the standbys: pg_hba.conf: {why}");
+                tracing::warn!("clients may connect before the standbys: pg_hba.conf: {why}");
             }
             Ok::<_, String>(changed || was_locked_out != is_locked_out)
         });
@@ -302,7 +302,7 @@ impl ConfigFiles {
     pub async fn save_copies(&self, settings: Arc<PostgresSettings>) {
         let saved = run_blocking(move || copy_files(&settings)).await;
         if let Some(Err(why)) = saved {
-            tracing::warn!(target: "hathi::postgres", "copies of the configuration files: {why}");
+            tracing::warn!("copies of the configuration files: {why}");
         }
     }
 }

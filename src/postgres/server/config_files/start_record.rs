@@ -21,7 +21,6 @@ impl ConfigFiles {
             memory.reverted.text(&memory.configured)
         };
         tracing::error!(
-            target: "hathi::postgres",
             "PostgreSQL does not start as configured, and runs with some values of its last start. Not in \
              force until it is corrected, or a restart is asked for: {text}. The reason: {why}"
         );
@@ -33,7 +32,7 @@ impl ConfigFiles {
             !std::mem::take(&mut memory.reverted.access).is_empty()
         });
         if had_lines && let Err(why) = self.write_and_reload().await {
-            tracing::warn!(target: "hathi::postgres", "{why}");
+            tracing::warn!("{why}");
         }
         self.server.active_settings.save_last_start().await;
     }

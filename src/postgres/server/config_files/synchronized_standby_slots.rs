@@ -104,7 +104,6 @@ impl ConfigFiles {
 
     fn leave_list_to_operator(&self, names: Vec<String>) {
         tracing::info!(
-            target: "hathi::postgres",
             "synchronized_standby_slots is set outside of the agent's configuration and stays '{}'",
             names.join(",")
         );

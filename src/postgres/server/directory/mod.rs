@@ -291,7 +291,7 @@ impl DataDirectory {
         {
             return Some(control.clone());
         }
-        tracing::debug!(target: "hathi::postgres", "{why}; asking pg_controldata");
+        tracing::debug!("{why}; asking pg_controldata");
         let mut command = tokio::process::Command::new(settings.binary("pg_controldata"));
         command.arg(&settings.data_dir).env("LANG", "C").env("LC_ALL", "C");
         let ended = SubprocessOptions::new("pg_controldata")

@@ -28,11 +28,10 @@ impl DataDirectory {
     /// one whose data count now.
     pub async fn accept_half_written(&self) {
         tracing::warn!(
-            target: "hathi::postgres",
             "PostgreSQL was started by hand where pg_rewind had not finished: check its data (pg_amcheck)"
         );
         if let Err(why) = self.clear_rewind_mark().await {
-            tracing::warn!(target: "hathi::postgres", "{why}");
+            tracing::warn!("{why}");
         }
     }
 

@@ -166,7 +166,9 @@ impl DataDirectory {
             if let Some(Err(why)) = read_in_turn(&directory.note_writer, by, write).await
                 && !directory.has_note_failed.swap(true, Ordering::Relaxed)
             {
-                tracing::warn!(target: "hathi::postgres", "{why}; after a restart this agent may not notice that the DCS has lost its records");
+                tracing::warn!(
+                    "{why}; after a restart this agent may not notice that the DCS has lost its records"
+                );
             }
         });
     }

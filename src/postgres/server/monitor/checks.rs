@@ -163,7 +163,6 @@ impl Monitor {
                 async { Session::open(&target, by).await?.run(sql, by).await }.await;
             match changed {
                 Ok(()) => tracing::info!(
-                    target: "hathi::postgres",
                     "ran {sql:?} in the database {database:?}, so that a failover loses none of its rows; set local to opt out"
                 ),
                 Err(why) => self.server.warn_once(format!("{sql:?} has failed: {why}")),

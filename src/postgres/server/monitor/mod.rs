@@ -157,7 +157,7 @@ impl Monitor {
         match (self.new_login(by).await, self.supervisor.session.lock(by).await) {
             (Ok(new), Ok(mut session)) => *session = Some(new),
             (Err(why), _) => {
-                tracing::warn!(target: "hathi::postgres", "the agent cannot log in with its new options: {why}")
+                tracing::warn!("the agent cannot log in with its new options: {why}")
             }
             (Ok(_), Err(_)) => {}
         }

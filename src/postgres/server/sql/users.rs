@@ -118,7 +118,6 @@ pub async fn create_or_alter(
     for (at, (what, open)) in locks.into_iter().enumerate() {
         if known.first().is_some_and(|row| row.get(at) == Some("t")) {
             tracing::warn!(
-                target: "hathi::postgres",
                 "the user {name} of the agent could not log in because of its {what}: it is {open} from now on"
             );
             sql.push_str(&format!(" {what} {open}"));

@@ -59,7 +59,7 @@ pub async fn request_wal_record(settings: &PostgresSettings, source: &Upstream, 
         match written {
             Ok(()) => return,
             Err(why) => {
-                tracing::debug!(target: "hathi::postgres", "no record on {}: {why}", source.name);
+                tracing::debug!("no record on {}: {why}", source.name);
             }
         }
     }

@@ -141,7 +141,7 @@ impl Supervisor {
             }
         }
         self.session.close();
-        tracing::debug!(target: "hathi::postgres", pid = id.pid, "the postmaster has ended");
+        tracing::debug!(pid = id.pid, "the postmaster has ended");
         (self.hooks.on_postmaster)(None);
         (self.hooks.on_exit)();
     }
@@ -306,7 +306,7 @@ pub async fn wait_for_exit(postmaster: &Postmaster) {
                 // An error would mean that the descriptor is unusable; then the loop below polls.
                 let _ = pidfd.readable().await;
             }
-            Err(why) => tracing::warn!(target: "hathi::postgres", "cannot watch a pidfd: {why}"),
+            Err(why) => tracing::warn!("cannot watch a pidfd: {why}"),
         }
     }
     while postmaster.is_alive() {

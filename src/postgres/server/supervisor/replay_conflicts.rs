@@ -184,7 +184,6 @@ impl Supervisor {
         for (id, client) in &ended {
             if memory.logged.insert(*id) {
                 tracing::warn!(
-                    target: "hathi::postgres",
                     "{what} waits for the client {client}, which holds back the replay: ended"
                 );
             }

@@ -60,7 +60,6 @@ pub fn postmaster(
         match child_of_parent(command) {
             Ok(started) => return started,
             Err(why) => tracing::error!(
-                target: "hathi::postgres",
                 "PostgreSQL is started without a guard process as its parent: {why}"
             ),
         }

@@ -117,12 +117,12 @@ impl DeltaCopier {
     fn report_audit(&self, result: &AuditResult) {
         let AuditResult { pages, older, newer, example, .. } = result;
         let Some(example) = example else {
-            return tracing::info!(target: "hathi::postgres", "delta copy: the audit of {pages} pages found no difference");
+            return tracing::info!("delta copy: the audit of {pages} pages found no difference");
         };
         let line = format!(
             "REPAIRED by the audit: {older} outdated pages and {newer} with a newer LSN than on the source, such as {example}"
         );
-        tracing::warn!(target: "hathi::postgres", "delta copy: {line}; docs/delta-copy.md says what that means");
+        tracing::warn!("delta copy: {line}; docs/delta-copy.md says what that means");
         self.copy_status.append_to_choice(&line);
     }
 

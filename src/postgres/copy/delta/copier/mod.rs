@@ -150,7 +150,7 @@ impl DeltaCopier {
             Ok(Some(bytes)) => match self.apply_stage(&settings).await {
                 Ok(()) => {
                     let (bytes, ms) = (size_text(bytes), boottime().since(began));
-                    tracing::info!(target: "hathi::postgres", "delta copy done in {ms} ms, {bytes} fetched");
+                    tracing::info!("delta copy done in {ms} ms, {bytes} fetched");
                     crate::clone::log_created("delta_copy");
                     return Ok(());
                 }
@@ -208,7 +208,7 @@ impl DeltaCopier {
                 Err(failure) if fetch == 1 && request.has_alternative => failure.why,
                 Err(failure) => return Err(failure),
             };
-            tracing::info!(target: "hathi::postgres", "delta copy: fetching again: {}", one_line(&why));
+            tracing::info!("delta copy: fetching again: {}", one_line(&why));
             discard_stage(&self.server.settings().data_dir).await;
             let Some(mut next) = self.plan_delta(settings, request).await? else { return Ok(None) };
             next.whole.append(&mut plan.whole);
@@ -338,7 +338,7 @@ impl DeltaCopier {
             let line = format!(
                 "{why}; remove the cause, or make a full copy: `hathi ctl reinit --from-leader`"
             );
-            tracing::warn!(target: "hathi::postgres", "{line}");
+            tracing::warn!("{line}");
             self.copy_status.set_failure(Some(line));
         })?;
         if source.is_none() {
@@ -361,7 +361,7 @@ impl DeltaCopier {
             && settings.recovery_conf.contains_key("restore_command")
             && !self.server.cancel.is_set()
         {
-            tracing::warn!(target: "hathi::postgres", "no delta copy from {name}: {why}; the archive may have the WAL");
+            tracing::warn!("no delta copy from {name}: {why}; the archive may have the WAL");
             self.copy_status.forget_choice();
             return DeltaRefusal::NotNeeded;
         }
@@ -392,7 +392,7 @@ impl DeltaCopier {
             return DeltaRefusal::UseFullCopy(why);
         };
         let line = format!("no delta copy from {name}: {why}; {advice}");
-        tracing::warn!(target: "hathi::postgres", "{line}");
+        tracing::warn!("{line}");
         self.copy_status.forget_choice();
         self.copy_status.set_failure(Some(line.clone()));
         DeltaRefusal::KeepData(line)
@@ -413,7 +413,7 @@ impl DeltaCopier {
 /// this is not known. A login without SQL access, or data that cannot be read, must not prevent a new copy.
 async fn lack_of_space(settings: &PostgresSettings, request: &DeltaRequest) -> Option<String> {
     measure_space(settings, request).await.unwrap_or_else(|why| {
-        tracing::warn!(target: "hathi::postgres", "whether a full copy fits on the disks was not checked: {why}");
+        tracing::warn!("whether a full copy fits on the disks was not checked: {why}");
         None
     })
 }

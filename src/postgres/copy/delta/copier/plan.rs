@@ -148,7 +148,7 @@ impl DeltaCopier {
 
     /// Looks for damaged pages in the stopped data directory. The audit compares versions, and would keep them.
     pub(super) async fn verify_checksums(&self, settings: &PostgresSettings) -> Result<(), String> {
-        tracing::info!(target: "hathi::postgres", "delta copy: verifying the checksums of the data here");
+        tracing::info!("delta copy: verifying the checksums of the data here");
         let mut command = Command::new(settings.binary("pg_checksums"));
         command.arg("--check").arg("-D").arg(&settings.data_dir).env("LC_ALL", "C");
         let checked = SubprocessOptions::new("pg_checksums").quiet().run(command).await;
