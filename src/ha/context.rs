@@ -379,7 +379,7 @@ impl Cycle<'_> {
         let data =
             &self.view.member(name).filter(|member| !self.must_not_stream_from(member))?.data;
         let conn_url = data.conn_url.clone()?;
-        let alias = data.namesakes.iter().any(|namesake| is_same_name(namesake, self.my_name()));
+        let alias = data.namesakes.iter().any(|name| is_same_name(name, self.my_name()));
         Some(Upstream { name: name.clone(), conn_url, remote: false, alias, lacks_slot: false })
     }
 

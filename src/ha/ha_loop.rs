@@ -596,7 +596,7 @@ fn publish_status(
         // The timeline of old data says nothing about the restored cluster.
         is_diverged: loop_state.gate.is_diverged() || loop_state.restore.has_part,
         is_rewinding: loop_state.task.is_some_and(|task| task.kind == TaskKind::Rewind),
-        namesake: loop_state.name.namesake(),
+        namesake: loop_state.name.duplicate_name(),
         overdue: (loop_state.records.problem())
             .or_else(|| loop_state.progress.problem())
             .or_else(|| loop_state.records.recent_problem()),

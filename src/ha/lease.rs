@@ -364,7 +364,7 @@ impl Lease {
         let has_run_out = self.state.lock().end().is_some_and(|until| until <= now);
         self.note_release();
         if has_run_out {
-            // The DCS compares only the name, and a namesake may own the lock by now. The next cycle finds out whose it
+            // The DCS compares only the name, and another agent may own the lock by now. The next cycle finds out whose it
             // is.
             return Err(DcsError::NotOwner { holder: None });
         }

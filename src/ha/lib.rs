@@ -21,10 +21,10 @@
 //! serve several situations:
 //!
 //! ```text
-//!  rewind           the data here diverged from the leader's
-//!  gate             the checks before a member becomes a primary
-//!  creation         a member that knows of data creates no cluster unasked
-//!  standby_cluster  the cluster follows another one
+//!  rewind            the data here diverged from the leader's
+//!  promotion_checks  the gate: the checks before a member becomes a primary
+//!  creation          a member that knows of data creates no cluster unasked
+//!  standby_cluster   the cluster follows another one
 //! ```
 //!
 //! A module uses only the rows below its own. `tests/e2e/layers.rs` holds the sources to this drawing.

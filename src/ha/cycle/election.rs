@@ -2,7 +2,7 @@
 
 use crate::context::Cycle;
 use crate::cycle::leader::{detect_missing_promotion_checkpoint, enforce_primary};
-use crate::cycle::{gate, restore_undo, rewind, standby_cluster};
+use crate::cycle::{promotion_checks, restore_undo, rewind, standby_cluster};
 use crate::decision::{Decision, DemotionCause};
 use crate::freshness;
 use crate::rules::election_votes::{Proof, SyncConstraint, VoteCount};
@@ -50,7 +50,8 @@ pub async fn run_election(cycle: &mut Cycle<'_>) -> Decision {
         cycle.add_reason(rule, why.clone());
         return on_race_refused(cycle, &why).await;
     }
-    let is_detachment_waived = gate::is_overruled(cycle) || is_leaderless_for_ttl(cycle);
+    let is_detachment_waived =
+        promotion_checks::is_overruled(cycle) || is_leaderless_for_ttl(cycle);
     if let Err(why) = detachment::check_before_race(cycle, is_detachment_waived).await {
         cycle.add_failure("HA-411", why);
         let at = next_attempt_at(cycle);
@@ -269,7 +270,7 @@ async fn check_eligibility(cycle: &mut Cycle<'_>) -> Result<(), RaceRefusal> {
             let Some(cluster) = cluster_timeline.filter(|cluster| timeline < *cluster) else {
                 // `/history` is not enough: an etcd leader that continues after a standstill ends every lease, also
                 // that of a new leader whose row is still missing.
-                return gate::check_running_server(cycle)
+                return promotion_checks::check_running_server(cycle)
                     .await
                     .map_or(Ok(()), |why| Err(("HA-087", why)));
             };
@@ -281,8 +282,8 @@ async fn check_eligibility(cycle: &mut Cycle<'_>) -> Result<(), RaceRefusal> {
             return Err(("HA-085", "PostgreSQL does not answer here".into()));
         }
     }
-    gate::check_lineage(cycle).await;
-    let is_overruled = gate::is_overruled(cycle);
+    promotion_checks::check_lineage(cycle).await;
+    let is_overruled = promotion_checks::is_overruled(cycle);
     check_fitness(cycle, |it| !is_overruled || Fitness::from(it).overruled().has(it)).await?;
     if failsafe::is_self_outside_map(cycle) {
         withdraw_candidacy(cycle).await;
@@ -589,7 +590,7 @@ async fn compare_with_peers(
     {
         awaited.remove(&peer);
         if compared.contains(&peer) {
-            match check_rival(cycle, &me, &criteria, &peer, &probe).await {
+            match check_candidate(cycle, &me, &criteria, &peer, &probe).await {
                 Err(why) if is_overdue && why.is_preference() => passed_over = Some(why),
                 checked => checked.map_err(refusal)?,
             }
@@ -736,7 +737,7 @@ fn choose_peers(
 }
 
 /// Checks whether the answer of a member that may win excludes this one.
-async fn check_rival(
+async fn check_candidate(
     cycle: &mut Cycle<'_>,
     me: &LocalCandidate,
     criteria: &RaceCriteria,
@@ -792,7 +793,7 @@ async fn check_votes(
     constraint: &SyncConstraint,
     count: &VoteCount,
 ) -> Result<Proof, RaceRefusal> {
-    if !constraint.record.names(cycle.my_name()) && may_have_remote_twin(cycle) {
+    if !constraint.record.names(cycle.my_name()) && may_be_on_remote_timeline(cycle) {
         let why = "I am not among the synchronous members, and my timeline may be that of the remote cluster";
         return Err(("HA-460", why.into()));
     }
@@ -832,7 +833,7 @@ async fn catch_up(cycle: &mut Cycle<'_>, source: &MemberName) {
 
 /// True if these data have followed no leader since this was a standby cluster, and yet have the number of the
 /// cluster's own timeline. Their position then says nothing about its commits.
-fn may_have_remote_twin(cycle: &Cycle<'_>) -> bool {
+fn may_be_on_remote_timeline(cycle: &Cycle<'_>) -> bool {
     let led = cycle.loop_state.records.note.as_ref().and_then(|note| note.led_timeline);
     led == Some(lineage::ANY_TIMELINE)
         && cycle

@@ -1,7 +1,7 @@
 //! This member owns the leader lock, or just lost it.
 
 use crate::context::Cycle;
-use crate::cycle::{gate, hang, standby_cluster};
+use crate::cycle::{hang, promotion_checks, standby_cluster};
 use crate::decision::{Decision, DemotionCause, ReleaseCause};
 use crate::fitness::is_disk_dead;
 use crate::loop_state::RunningTask;
@@ -42,7 +42,7 @@ pub fn on_lock_lost(cycle: &mut Cycle<'_>, holder: Option<MemberName>) -> Decisi
 
 /// Runs the steps of the leader while PostgreSQL runs.
 pub async fn run_as_leader(cycle: &mut Cycle<'_>) -> Decision {
-    if let Some(decision) = gate::confirm_claim(cycle).await {
+    if let Some(decision) = promotion_checks::confirm_claim(cycle).await {
         return decision;
     }
     if let Some(successor) = sync::detachment::successor(cycle) {
@@ -312,7 +312,7 @@ async fn promote(cycle: &mut Cycle<'_>) -> Decision {
     }
     if cycle.settings.pause {
         // No election has checked this, and the reservation must not vouch for a copy that an operator has named.
-        gate::check_lineage(cycle).await;
+        promotion_checks::check_lineage(cycle).await;
     }
     // Both at once, because no member accepts writes meanwhile.
     let reserving = reserve_timeline(cycle);

@@ -10,7 +10,6 @@ mod dcs_outage;
 mod decide;
 mod election;
 mod follower;
-mod gate;
 pub mod hang;
 mod leader;
 mod name;
@@ -18,6 +17,7 @@ mod operation;
 mod outdated_dcs;
 mod pause;
 pub mod perform;
+mod promotion_checks;
 mod recovery;
 mod replication_slots;
 mod restore;
@@ -128,7 +128,7 @@ async fn observe_postgres(
 }
 
 /// Accepts the copy that a watch of the DCS keeps up to date while the cluster has a leader and nothing happened. A
-/// stalled watch would make the record of a namesake look abandoned.
+/// stalled watch would make the record of another agent with this name look abandoned.
 fn required_freshness(loop_state: &LoopState, urgent: bool) -> Freshness {
     let has_leader = loop_state.view.as_ref().is_some_and(|(view, _)| !view.is_unlocked());
     if has_leader && !urgent && !loop_state.needs_latest_view && loop_state.name.other.is_none() {
@@ -179,7 +179,7 @@ async fn run_with_view(
         Some(lock) => lock,
         None => cycle.resolve_lock().await,
     };
-    gate::judge_own_data(&mut cycle);
+    promotion_checks::judge_own_data(&mut cycle);
     if cycle.loop_state.upgrade_idle_since.is_none() {
         cycle.update_target_timeline();
     }

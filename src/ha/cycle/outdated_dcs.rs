@@ -10,7 +10,7 @@
 
 use crate::context::Cycle;
 use crate::cycle::election::{self, RaceRefusal};
-use crate::cycle::gate;
+use crate::cycle::promotion_checks;
 use crate::decision::{Decision, DemotionCause, ReleaseCause};
 use crate::loop_state::records::Outdated;
 use crate::loop_state::rewind::RewindState;
@@ -191,7 +191,7 @@ fn is_at_work(cycle: &Cycle<'_>, leader: Option<Timeline>) -> bool {
 /// Releases a lock that has come back with the old records. A member that has earned its lock replaces them.
 async fn on_own_lock(cycle: &mut Cycle<'_>) -> Option<Decision> {
     let may_write = cycle.pg.alive && cycle.pg.may_become_primary();
-    if may_write && let Some(decision) = gate::confirm_claim(cycle).await {
+    if may_write && let Some(decision) = promotion_checks::confirm_claim(cycle).await {
         return Some(decision);
     }
     if cycle.loop_state.gate.is_admitted {
@@ -212,7 +212,7 @@ async fn reclaim_lock(cycle: &mut Cycle<'_>) -> Option<Decision> {
     if is_mutated(Mutation::OldLockDemotes) {
         return None;
     }
-    if let Some(why) = gate::check_running_server(cycle).await {
+    if let Some(why) = promotion_checks::check_running_server(cycle).await {
         cycle.add_reason("HA-452", format!("the records of the DCS are old, but {why}"));
         let line = format!("demoting self: {why}");
         return Some(Decision::demote(line, DemotionCause::NoLock));

@@ -2,7 +2,7 @@
 
 use crate::context::Cycle;
 use crate::cycle::rewind::{is_earlier_state_of_leader, rewind_if_needed};
-use crate::cycle::{gate, leader, restore_undo, standby_cluster, unfinished_rewind};
+use crate::cycle::{leader, promotion_checks, restore_undo, standby_cluster, unfinished_rewind};
 use crate::decision::{Action, Decision, ReleaseCause};
 use crate::loop_state::rewind::RewindState;
 use crate::rules::timeline_origin;
@@ -83,7 +83,7 @@ async fn recover_server(cycle: &mut Cycle<'_>) -> Decision {
     if let Some(decision) = first {
         return decision;
     }
-    if let Some(decision) = gate::check_before_start(cycle, control.as_ref()).await {
+    if let Some(decision) = promotion_checks::check_before_start(cycle, control.as_ref()).await {
         return decision;
     }
     if cycle.holds_lock() {

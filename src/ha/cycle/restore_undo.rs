@@ -8,7 +8,7 @@
 //! has forgotten the restore holds an ordinary election, and the lock and the gate decide between the two ways.
 
 use crate::context::Cycle;
-use crate::cycle::gate;
+use crate::cycle::promotion_checks;
 use crate::cycle::restore::Part;
 use crate::decision::Decision;
 use crate::freshness;
@@ -93,7 +93,7 @@ pub async fn take_lock(cycle: &mut Cycle<'_>) -> Option<Decision> {
 
 /// Postpones the election while the former leader may come back.
 pub async fn postpone_election(cycle: &mut Cycle<'_>) -> Option<Decision> {
-    if cycle.pg.is_primary || gate::is_overruled(cycle) {
+    if cycle.pg.is_primary || promotion_checks::is_overruled(cycle) {
         return None;
     }
     let now = cycle.now();

@@ -60,7 +60,7 @@ impl NameState {
         }
     }
 
-    pub fn namesake(&self) -> Option<Namesake> {
+    pub fn duplicate_name(&self) -> Option<Namesake> {
         self.other.as_ref().map(|other| Namesake {
             api_url: other.record.api_url.clone().unwrap_or_default(),
             is_living: other.is_living,

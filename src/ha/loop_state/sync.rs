@@ -38,7 +38,7 @@ pub struct SyncTracking {
     pub is_user_value_restored: bool,
     /// Members with whose name another standby connected. They keep their alias as long as this
     /// server is the primary, because a change costs a connection.
-    pub namesakes: Vec<MemberName>,
+    pub duplicate_names: Vec<MemberName>,
 }
 
 impl SyncTracking {

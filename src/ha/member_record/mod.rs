@@ -189,7 +189,7 @@ pub async fn publish(
     let scheduled = loop_state.scheduled_restart.as_ref();
     let mut data = build_record(settings, pg, pending, with_positions, scheduled);
     if pg.is_primary {
-        data.namesakes.clone_from(&loop_state.sync.namesakes);
+        data.namesakes.clone_from(&loop_state.sync.duplicate_names);
     }
     if loop_state.hides_stream(pg) {
         data.replication_state.take_if(|state| state == "streaming");

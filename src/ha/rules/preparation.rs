@@ -60,7 +60,7 @@ enum Need {
 
 impl Need {
     /// Returns for how long a backlog that does not shrink is waited for, in milliseconds; `None`: up to the limit.
-    fn patience_ms(self) -> Option<u64> {
+    fn grace_period_ms(self) -> Option<u64> {
         match self {
             Self::Required => None,
             Self::Delays => Some(10_000),
@@ -215,9 +215,11 @@ impl Backlogs {
         };
         let is_awaited = |backlog: &&Backlog| {
             let idle_ms = self.observed_at.since(backlog.least.1);
-            let is_worth_it = |patience_ms: u64| idle_ms < patience_ms && left_ms > LAST_PART_MS;
+            let is_worth_it =
+                |grace_period_ms: u64| idle_ms < grace_period_ms && left_ms > LAST_PART_MS;
             let need = need(backlog).filter(|need| !self.is_hurried || *need != Need::Optional);
-            backlog.is_behind && need.is_some_and(|need| need.patience_ms().is_none_or(is_worth_it))
+            backlog.is_behind
+                && need.is_some_and(|need| need.grace_period_ms().is_none_or(is_worth_it))
         };
         self.all.iter().filter(is_awaited).cloned().collect()
     }

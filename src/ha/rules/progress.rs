@@ -42,7 +42,7 @@ pub struct ProgressMonitor {
     pub has_abandoned_promotion: bool,
     /// The last reason for which an attempt failed.
     failure: Option<String>,
-    /// A task has failed during this wait, so the next one is no reason for patience.
+    /// A task has failed during this wait, so the next one gets no grace period.
     has_failed_task: bool,
     /// The last cycle has seen this member at work.
     was_at_work: bool,
@@ -168,7 +168,7 @@ pub fn update(monitor: &mut ProgressMonitor, end: CycleEnd<'_>, line: Option<&st
         }
         return;
     };
-    let patience_ms = report_delay_ms(settings);
+    let grace_period_ms = report_delay_ms(settings);
     monitor.was_at_work = false;
     if target != WaitTarget::Promotion {
         monitor.promotes_since = None;
@@ -181,7 +181,7 @@ pub fn update(monitor: &mut ProgressMonitor, end: CycleEnd<'_>, line: Option<&st
         monitor.waited_ms += now.since(until);
     }
     // Not every copy and no rewind shows its progress, so they get the time that a start gets.
-    let work_limit_ms = patience_ms.max(u64::from(settings.primary_start_timeout) * 1000);
+    let work_limit_ms = grace_period_ms.max(u64::from(settings.primary_start_timeout) * 1000);
     let work_ms = task
         .filter(|(kind, _)| *kind != TaskKind::Promote)
         .map(|(_, since)| now.since(since.max(monitor.moved_at)));
@@ -189,7 +189,7 @@ pub fn update(monitor: &mut ProgressMonitor, end: CycleEnd<'_>, line: Option<&st
     let is_working = !monitor.has_failed_task && (work_ms.is_some() || is_recovering);
     monitor.counted_until = (!is_working).then_some(now);
     let waited_ms = monitor.waited_ms.max(work_ms.filter(|ms| *ms >= work_limit_ms).unwrap_or(0));
-    monitor.overdue = (waited_ms >= patience_ms).then(|| {
+    monitor.overdue = (waited_ms >= grace_period_ms).then(|| {
         let what = match target {
             WaitTarget::Leader => "the cluster has had no leader",
             WaitTarget::Promotion => {

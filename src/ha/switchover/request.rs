@@ -518,10 +518,10 @@ fn end_of_handover(
 ) -> HandoverEnd {
     let handover =
         completed::find_completed(view).filter(|handover| Some(&handover.from.name) == old_leader);
-    let patience_ms = old_leader.map_or(0, |old| completed::reply_wait_limit_ms(view, old));
+    let grace_period_ms = old_leader.map_or(0, |old| completed::reply_wait_limit_ms(view, old));
     match handover {
         Some(handover) => HandoverEnd::Known(Some(handover.times)),
-        None if waited_ms < patience_ms => HandoverEnd::Awaited,
+        None if waited_ms < grace_period_ms => HandoverEnd::Awaited,
         None => HandoverEnd::Known(None),
     }
 }

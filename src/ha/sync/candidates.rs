@@ -138,9 +138,9 @@ pub fn unfit_members(
         let is_hathi = data.fast_failover.is_some() || data.short_ttl || member.name == settings.me;
         data.state == Some(State::CreatingReplica) || (has_old_quorum && !is_hathi)
     });
-    let has_namesake =
+    let has_duplicate_name =
         |voter: &&MemberName| !unknown_standbys::foreign_senders(pg, voter).is_empty();
-    let by_senders = record.voters.iter().filter(has_namesake);
+    let by_senders = record.voters.iter().filter(has_duplicate_name);
     by_record.map(|member| &member.name).chain(by_senders).cloned().collect()
 }
 

@@ -37,7 +37,7 @@ pub async fn run(cycle: &mut Cycle<'_>) -> Option<Millis> {
     {
         return Some(cycle.now());
     }
-    unknown_standbys::report_namesakes(cycle);
+    unknown_standbys::report_duplicate_names(cycle);
     // In a long outage of the DCS the records of the standbys have expired with that of this member.
     let has_senders = cycle.pg.replication.senders.iter().any(|sender| sender.streaming);
     if has_senders && cycle.view.member(cycle.my_name()).is_none() {

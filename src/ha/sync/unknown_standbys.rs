@@ -57,7 +57,7 @@ pub fn name_defect(view: &ClusterView, name: &MemberName) -> Option<&'static str
 }
 
 /// Notes and reports which members cannot be synchronous standbys because of their names.
-pub fn report_namesakes(cycle: &mut Cycle<'_>) {
+pub fn report_duplicate_names(cycle: &mut Cycle<'_>) {
     let mut lines = Vec::new();
     for member in cycle.view.members.iter().filter(|member| member.name != cycle.settings.me) {
         if let Some(defect) = name_defect(&cycle.view, &member.name) {
@@ -78,8 +78,8 @@ pub fn report_namesakes(cycle: &mut Cycle<'_>) {
             from = from.join(", "),
             slot = member.name.slot_name(),
         ));
-        if !cycle.loop_state.sync.namesakes.contains(&member.name) {
-            cycle.loop_state.sync.namesakes.push(member.name.clone());
+        if !cycle.loop_state.sync.duplicate_names.contains(&member.name) {
+            cycle.loop_state.sync.duplicate_names.push(member.name.clone());
         }
     }
     for line in lines {

@@ -21,7 +21,7 @@ const AFTER_CHECKPOINT_LIMIT_MS: u64 = 20_000;
 /// The WAL in bytes since the last restartpoint that is worth a checkpoint on the primary.
 const LONG_RECOVERY_BYTES: u64 = 32 << 20;
 /// Time in milliseconds after which a standby gives up on a leader that shows no checkpoint, such as Patroni.
-const CHECKPOINT_PATIENCE_MS: u64 = 3_000;
+const CHECKPOINT_GRACE_PERIOD_MS: u64 = 3_000;
 /// Time in milliseconds after which other work is shown, and shown again.
 const SHOW_INTERVAL_MS: u64 = 1_000;
 
@@ -147,7 +147,7 @@ pub async fn shorten_recovery(ports: &Ports, limit_ms: u64) {
         let backlog = standby.lsn().0.saturating_sub(standby.replayed.unwrap_or_default().0);
         if leader.data.checkpoint_after_promote == Some(false) || backlog > SMALL_BYTES {
             active_at = ports.clock.now();
-        } else if ports.clock.now().since(active_at) >= CHECKPOINT_PATIENCE_MS {
+        } else if ports.clock.now().since(active_at) >= CHECKPOINT_GRACE_PERIOD_MS {
             break;
         }
         let shown = Some(asking.clone());

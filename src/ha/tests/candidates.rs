@@ -95,7 +95,7 @@ fn candidates_are_running_members_that_stream() {
 /// A member is not chosen if another standby uses its name, whatever slots are in use. Nor is it chosen if
 /// only the other standby is connected.
 #[test]
-fn a_member_with_a_namesake_is_not_chosen() {
+fn a_member_with_a_duplicate_name_is_not_chosen() {
     // The slots on the primary; the slots of the standbys that stream as "b"; whether b is chosen.
     type Row = (&'static [&'static str], &'static [Option<&'static str>], bool);
     let table: [Row; 8] = [

@@ -472,12 +472,12 @@ fn only_a_release_is_a_handover() {
 
 #[test]
 fn a_member_waives_only_its_own_earlier_promise() {
-    let namesake = FailsafeRequest { name: "b".into(), ..call("c") };
+    let same_name = FailsafeRequest { name: "b".into(), ..call("c") };
     for (before, after, until) in [
         (call("b"), None, None),
         (call("b"), Some(call("b")), Some(34_500)),
         (call("c"), None, Some(31_500)),
-        (namesake, None, Some(31_500)),
+        (same_name, None, Some(31_500)),
     ] {
         let guard = PromiseGuard::default();
         for (call, at) in [(before, 0), (call("b"), 1_000), (call("b"), 2_000)] {

@@ -69,7 +69,7 @@ fn an_agent_whose_name_is_taken_stays_out() {
     for (case, scene) in [
         ("another member leads", Scenario::replica()),
         ("no member leads", Scenario::leaderless()),
-        ("the namesake leads", Scenario::replica().set(lock_has_my_name)),
+        ("the other agent leads", Scenario::replica().set(lock_has_my_name)),
     ] {
         let mut scene = scene.set(twin_writes("replica"));
         let came = scene.cycle();
@@ -92,7 +92,7 @@ fn a_leader_keeps_its_name() {
         let mut scene = Scenario::leader().set(twin_writes(role));
         let came = scene.cycle();
         assert!(came.task.is_none() && came.did(like!(WriteMember(_))), "{came:?}");
-        assert!(scene.loop_state.name.namesake().is_some_and(|it| !it.has_the_name));
+        assert!(scene.loop_state.name.duplicate_name().is_some_and(|it| !it.has_the_name));
         let mut scene = scene
             .set(twin_writes(role))
             .set(|script| script.view.members[0].data.xlog_location = Some(Lsn(4711)));
@@ -150,7 +150,7 @@ fn a_primary_that_is_observed_late_inherits_its_lock() {
     for (case, has_lock_at_start, has_twin, inherits) in [
         ("a restarted agent", true, false, true),
         ("the lock came later", false, false, false),
-        ("a namesake was seen", true, true, false),
+        ("another agent was seen", true, true, false),
     ] {
         let mut scene = Scenario::replica().set(remove_record).set(|script| {
             script.pg.server = ServerStatus::Unresponsive("slow".into());
@@ -185,7 +185,7 @@ fn a_record_does_not_age_while_the_dcs_is_down() {
     for (wait_ms, is_living) in [(TTL_MS, false), (TTL_MS + 1, true)] {
         scene = scene.set(|script| script.load = Ok(())).later(wait_ms);
         scene.cycle();
-        assert_eq!(scene.loop_state.name.namesake().map(|it| it.is_living), Some(is_living));
+        assert_eq!(scene.loop_state.name.duplicate_name().map(|it| it.is_living), Some(is_living));
     }
 }
 
