@@ -5,6 +5,7 @@ use crate::rules::lasting_slots::{self, LASTING_MS};
 use crate::rules::{config_source, node_count};
 use hathi_dcs::{Expect, State};
 use hathi_model::cluster_settings::ClusterSettings;
+use hathi_model::rule::Rule;
 use serde_json::{Map, Value};
 
 /// Writes `/config` if one of these keys has to change. The next cycle repeats a failure.
@@ -56,7 +57,9 @@ async fn write(cycle: &mut Cycle<'_>, config: &Map<String, Value>, changes: &[St
     let (expect, by) = (Expect::Version(stored.version), cycle.begin_write());
     let changes = changes.join("; ");
     match cycle.ports.dcs.write_config(config, expect, by).await {
-        Ok(_) => cycle.add_reason("CFG-606", format!("/config has changed: {changes}")),
-        Err(why) => cycle.add_failure("CFG-606", format!("/config was not changed: {why}")),
+        Ok(_) => cycle.add_reason(Rule::AutomaticConfig, format!("/config has changed: {changes}")),
+        Err(why) => {
+            cycle.add_failure(Rule::AutomaticConfig, format!("/config was not changed: {why}"))
+        }
     }
 }

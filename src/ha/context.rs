@@ -18,6 +18,7 @@ use hathi_model::decision::{Lock, ObservedAt, Reason};
 use hathi_model::ha_settings::HaSettings;
 use hathi_model::observation::{Observation, ServerStatus};
 use hathi_model::ports::Ports;
+use hathi_model::rule::Rule;
 use hathi_model::testing::branch_coverage;
 use hathi_model::testing::mutation::{Mutation, is_mutated};
 use hathi_model::upstream::Upstream;
@@ -47,21 +48,21 @@ impl Cycle<'_> {
 
     /// Records a rule that contributed to the decision.
     #[cfg_attr(feature = "mutations", track_caller)]
-    pub fn add_reason(&mut self, rule: &'static str, why: impl Into<String>) {
+    pub fn add_reason(&mut self, rule: Rule, why: impl Into<String>) {
         branch_coverage::mark_reached();
         self.reasons.push(Reason::new(rule, why));
     }
 
     /// Records a rule whose reason is logged as a warning.
     #[cfg_attr(feature = "mutations", track_caller)]
-    pub fn add_warning(&mut self, rule: &'static str, why: impl Into<String>) {
+    pub fn add_warning(&mut self, rule: Rule, why: impl Into<String>) {
         branch_coverage::mark_reached();
         self.reasons.push(Reason::warning(rule, why));
     }
 
     /// Records a rule that keeps this member from its work. If that lasts, the reason becomes part of a problem.
     #[cfg_attr(feature = "mutations", track_caller)]
-    pub fn add_failure(&mut self, rule: &'static str, why: String) {
+    pub fn add_failure(&mut self, rule: Rule, why: String) {
         self.loop_state.progress.record_failure(&why);
         self.add_reason(rule, why);
     }
@@ -143,7 +144,7 @@ impl Cycle<'_> {
             (true, Some(until)) => match self.lease.verdict() {
                 LockStatus::Unreachable { since } if self.is_renewal_overdue(until) => {
                     let silent_for = self.now().since(since);
-                    self.add_reason("HA-304", format!("no renewal for {silent_for} ms"));
+                    self.add_reason(Rule::LeaseDeadline, format!("no renewal for {silent_for} ms"));
                     Lock::Unseen { until: Some(until) }
                 }
                 // The lease was not renewed, and no error is known: the keeper is stuck, or its request is unanswered.
@@ -152,7 +153,7 @@ impl Cycle<'_> {
                     if self.is_renewal_overdue(until) =>
                 {
                     self.add_reason(
-                        "HA-304",
+                        Rule::LeaseDeadline,
                         "the lease was not renewed in the background, so this cycle renews it",
                     );
                     self.confirm_lock().await;
@@ -180,13 +181,14 @@ impl Cycle<'_> {
     /// it, or a request whose answer was not awaited. Left alone, it would keep the other members from leading until it
     /// expires.
     async fn release_stale_key(&mut self) -> Lock {
-        self.add_reason("HA-326", "releasing a leader lock in my name that I gave up before");
+        let why = "releasing a leader lock in my name that I gave up before";
+        self.add_reason(Rule::StaleLock, why);
         let by = self.dcs_deadline();
         // If the DCS does not receive this, the next cycle asks again, and the lock expires.
         let released = self.lease.release(self.ports, None, by).await;
         if !self.reload_view().await || self.view.leader_name() == Some(self.my_name()) {
             if let Err(error) = released {
-                self.add_reason("HA-326", format!("it was not given up: {error}"));
+                self.add_reason(Rule::StaleLock, format!("it was not given up: {error}"));
             }
             return Lock::Unseen { until: None };
         }
@@ -202,15 +204,13 @@ impl Cycle<'_> {
             // may be as old as that, and another member may have led and stopped since. A renewal
             // would restore the lock without an election. (INV-8, INV-17)
             if !self.reload_view().await {
-                self.add_reason(
-                    "HA-305",
-                    "the leader lock has my name, and the DCS cannot be read now",
-                );
+                let why = "the leader lock has my name, and the DCS cannot be read now";
+                self.add_reason(Rule::LockRechecked, why);
                 return Lock::Unseen { until: None };
             }
             view_holder = self.view.leader_name().cloned();
             if view_holder.as_ref() != Some(self.my_name()) {
-                self.add_reason("HA-305", "the leader lock in my name is gone");
+                self.add_reason(Rule::LockRechecked, "the leader lock in my name is gone");
                 return view_holder.map_or(Lock::Free, |holder| Lock::Other { holder });
             }
         }
@@ -218,7 +218,8 @@ impl Cycle<'_> {
         let renewal = self.lease.renew(self.ports, self.dcs_deadline()).await;
         match renewal {
             Ok(()) => {
-                self.add_reason("HA-305", "the DCS confirms that the leader lock is mine");
+                let why = "the DCS confirms that the leader lock is mine";
+                self.add_reason(Rule::LockRechecked, why);
                 let is_reloaded = self.reload_view().await;
                 if before.is_some() || self.runs_as_primary_of(&previous_view) {
                     return self.confirmed_lock();
@@ -230,10 +231,8 @@ impl Cycle<'_> {
                 if self.view.leader_name() != Some(self.my_name())
                     || find_leader_trace(&previous_view, &self.view).is_some()
                 {
-                    self.add_reason(
-                        "HA-305",
-                        "another member may have led before I got the lock back",
-                    );
+                    let why = "another member may have led before I got the lock back";
+                    self.add_reason(Rule::LockRechecked, why);
                     let by = self.dcs_deadline();
                     // If this fails, the lock expires: the lease is given up already.
                     let _ = self.lease.release(self.ports, None, by).await;
@@ -242,7 +241,7 @@ impl Cycle<'_> {
                 self.confirmed_lock()
             }
             Err(DcsError::NotOwner { holder }) => {
-                self.add_reason("HA-063", "the DCS says that I do not own the leader lock");
+                self.add_reason(Rule::LockLost, "the DCS says that I do not own the leader lock");
                 match (before, holder.or(view_holder)) {
                     (Some(_), holder) => Lock::Lost { holder },
                     (None, Some(holder)) => Lock::Other { holder },
@@ -250,7 +249,8 @@ impl Cycle<'_> {
                 }
             }
             Err(error) => {
-                self.add_reason("HA-001", format!("the leader lock could not be checked: {error}"));
+                let why = format!("the leader lock could not be checked: {error}");
+                self.add_reason(Rule::DcsUnreadable, why);
                 if is_mutated(Mutation::UnreachableIsLost) {
                     return Lock::Lost { holder: None };
                 }
@@ -285,7 +285,8 @@ impl Cycle<'_> {
         if self.lease.until(self.now()).is_none() {
             // Another member may have led since, and a renewal would restore the lock without an election. The next
             // cycle reads who owns it. (INV-17)
-            self.add_reason("HA-305", "the lease ran out before the lock could be confirmed");
+            let why = "the lease ran out before the lock could be confirmed";
+            self.add_reason(Rule::LockRechecked, why);
             self.lock = Lock::Unseen { until: None };
             return false;
         }
@@ -295,12 +296,13 @@ impl Cycle<'_> {
                 true
             }
             Err(DcsError::NotOwner { holder }) => {
-                self.add_reason("HA-063", "the DCS says that I do not own the leader lock");
+                self.add_reason(Rule::LockLost, "the DCS says that I do not own the leader lock");
                 self.lock = Lock::Lost { holder };
                 false
             }
             Err(error) => {
-                self.add_reason("HA-064", format!("the leader lock could not be renewed: {error}"));
+                let why = format!("the leader lock could not be renewed: {error}");
+                self.add_reason(Rule::LockNotRenewed, why);
                 self.lock = Lock::Unseen { until: self.lease.until(self.now()) };
                 false
             }

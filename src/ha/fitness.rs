@@ -15,7 +15,6 @@ use hathi_model::testing::mutation::{Mutation, is_mutated};
 /// A reason why this member may not take the leader lock.
 pub struct Exclusion {
     pub reason: Unfit,
-    pub rule: &'static str,
     /// A clause for the operator.
     pub evidence: String,
 }
@@ -53,34 +52,33 @@ pub fn assess(
     pg: &Observation,
 ) -> Assessment {
     let mut exclusions = Vec::new();
-    let mut exclude =
-        |reason, rule, evidence| exclusions.push(Exclusion { reason, rule, evidence });
+    let mut exclude = |reason, evidence| exclusions.push(Exclusion { reason, evidence });
     if let Some(why) = ports.fence.failure_reason() {
-        exclude(Unfit::Guard, "HA-091", format!("PostgreSQL could not be fenced here: {why}"));
+        exclude(Unfit::Guard, format!("PostgreSQL could not be fenced here: {why}"));
     }
     if let Some(why) = ports.watchdog.failure_reason()
         && !is_mutated(Mutation::UnwatchedRaces)
     {
         let why = format!("the watchdog is required and does not work: {why}");
-        exclude(Unfit::Watchdog, "HA-091", why);
+        exclude(Unfit::Watchdog, why);
     }
     if is_disk_dead(settings, pg.disk_stalls_ms) {
         let why = format!("a write to my disk has not ended for {} ms", pg.disk_stalls_ms);
-        exclude(Unfit::DiskTimeout, "HA-314", why);
+        exclude(Unfit::DiskTimeout, why);
     }
     if let Some((view, _)) = &state.view
         && let Some(why) = config_source::unknown_reason(settings, view)
     {
-        exclude(Unfit::Configuration, "CFG-494", why.into());
+        exclude(Unfit::Configuration, why.into());
     }
     if let Some(why) = &state.gate.ineligible {
-        exclude(Unfit::Ineligible, "HA-371", why.clone());
+        exclude(Unfit::Ineligible, why.clone());
     }
     if let Err(reason) = state.detach.health.fitness.to_lead() {
-        exclude(reason, "HA-975", format!("this member {}", reason.describe()));
+        exclude(reason, format!("this member {}", reason.describe()));
     }
     if settings.nofailover && !is_mutated(Mutation::NofailoverRaces) {
-        exclude(Unfit::Nofailover, "HA-089", "I am tagged nofailover".into());
+        exclude(Unfit::Nofailover, "I am tagged nofailover".into());
     }
     // A standby that begins to stream during a cycle can seem to have lost WAL, because the view is younger than its
     // position.

@@ -12,6 +12,7 @@ use crate::rules::leader_trace::{LeaderTrace, find_leader_trace};
 use hathi_dcs::{ClusterView, Timeline, Timing};
 use hathi_model::backup::Backups;
 use hathi_model::observation::{Observation, ServerStatus};
+use hathi_model::rule::Rule;
 use hathi_model::testing::mutation::{Mutation, is_mutated};
 
 /// The greatest age of an observation, in milliseconds: a small part of the time for which a lock is held.
@@ -30,7 +31,7 @@ pub async fn ensure_fresh(cycle: &mut Cycle<'_>) -> Option<Decision> {
     match refresh_if_stale(cycle).await {
         Ok(()) => None,
         Err(why) => {
-            cycle.add_reason("HA-325", why);
+            cycle.add_reason(Rule::OldObservation, why);
             let at = cycle.now();
             Some(Decision::line(format!("looking again: {why}")).again_at(at))
         }

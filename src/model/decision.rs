@@ -1,6 +1,6 @@
 //! The conclusions of a cycle: the state of the leader lock, and its entry in the decision log.
 
-use crate::serde_help::StaticStr;
+use crate::rule::Rule;
 use crate::task::TaskReport;
 use chrono::{DateTime, Utc};
 use hathi_dcs::{MemberName, Millis, Role, State};
@@ -107,7 +107,7 @@ pub struct DecisionEntry {
 
 impl DecisionEntry {
     pub fn has_same_outcome(&self, other: &Self) -> bool {
-        let rules = |decision: &Self| -> Vec<&'static str> {
+        let rules = |decision: &Self| -> Vec<Rule> {
             decision.reasons.iter().map(|reason| reason.rule).collect()
         };
         let eventful = |decision: &Self| {
@@ -143,8 +143,7 @@ impl DecisionEntry {
 /// A reason that contributed to a decision.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reason {
-    #[serde(deserialize_with = "crate::serde_help::word")]
-    pub rule: StaticStr,
+    pub rule: Rule,
     pub why: String,
     /// An operator must read it, whatever else the cycle did. It is logged once, for as long as it applies.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -153,12 +152,12 @@ pub struct Reason {
 
 impl Reason {
     /// Creates a reason that explains a decision.
-    pub fn new(rule: StaticStr, why: impl Into<String>) -> Self {
+    pub fn new(rule: Rule, why: impl Into<String>) -> Self {
         Self { rule, why: why.into(), is_warning: false }
     }
 
     /// Creates a reason that is logged as a warning.
-    pub fn warning(rule: StaticStr, why: impl Into<String>) -> Self {
+    pub fn warning(rule: Rule, why: impl Into<String>) -> Self {
         Self { is_warning: true, ..Self::new(rule, why) }
     }
 }

@@ -32,6 +32,7 @@ pub mod ports;
 pub mod problem;
 pub mod profile;
 pub mod restore;
+pub mod rule;
 pub mod serde_help;
 pub mod settings;
 pub mod slot_conditions;

@@ -54,7 +54,7 @@ document! {
 }
 
 document! {
-    /// A sentence, and the rule of the specification behind it.
+    /// A sentence, and the name of its reason, such as `peer_is_ahead`. The names are not stable.
     pub struct DecisionReason {
         rule: String,
         why: String,
@@ -102,7 +102,7 @@ impl From<&DecisionEntry> for DecisionDocument {
             state: entry.state.as_str().to_owned(),
             line: entry.line,
             reasons: reasons
-                .map(|reason| DecisionReason { rule: reason.rule.to_owned(), why: reason.why })
+                .map(|reason| DecisionReason { rule: reason.rule.to_string(), why: reason.why })
                 .collect(),
             started: entry.started,
             exit: entry.exit,

@@ -262,7 +262,7 @@ struct StatusLog {
     /// Log a status line only if the cycle before had another one.
     deduplicates: AtomicBool,
     /// The last status line, and the rules that led to it.
-    last: Mutex<(String, Vec<&'static str>)>,
+    last: Mutex<(String, Vec<String>)>,
 }
 
 impl StatusLog {
@@ -275,7 +275,7 @@ impl StatusLog {
         let mut seen = std::collections::HashSet::new();
         let why = reasons.iter().map(|reason| reason.why.as_str());
         let why: Vec<&str> = why.filter(|why| seen.insert(*why)).collect();
-        let rules: Vec<&'static str> = reasons.iter().map(|reason| reason.rule).collect();
+        let rules: Vec<String> = reasons.iter().map(|reason| reason.rule.to_string()).collect();
         let mut last = self.last.lock();
         let (same_line, same_rules) = (last.0 == line, last.1 == rules);
         if !same_line || !self.deduplicates.load(Ordering::Relaxed) {

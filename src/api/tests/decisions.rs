@@ -5,6 +5,7 @@ use chrono::Utc;
 use hathi_dcs::{Role, State};
 use hathi_ha::DecisionLog;
 use hathi_model::decision::{DecisionEntry, LockState, Reason};
+use hathi_model::rule::Rule;
 
 pub fn add(decision_log: &DecisionLog, number: u64, line: &str) {
     decision_log.add(DecisionEntry {
@@ -21,7 +22,7 @@ pub fn add(decision_log: &DecisionLog, number: u64, line: &str) {
         role: Role::Replica,
         state: State::Running,
         line: line.into(),
-        reasons: vec![Reason::new("HA-084", "somebody else was faster")],
+        reasons: vec![Reason::new(Rule::RaceLost, "somebody else was faster")],
         started: Some("promote".into()),
         exit: None,
         recording: None,
@@ -42,7 +43,7 @@ async fn the_last_decisions_are_returned() {
     assert_eq!(all.as_array().map(Vec::len), Some(20));
     assert_eq!(all[0]["number"], 30);
     assert_eq!(all[0]["line"], "line 30");
-    assert_eq!(all[0]["reasons"][0]["rule"], "HA-084");
+    assert_eq!(all[0]["reasons"][0]["rule"], "race_lost");
     assert_eq!(all[0]["woken_by"][0], "DCS: leader");
     assert_eq!(all[0]["lock"], "free");
     assert_eq!(all[0]["lock_state"], "free");

@@ -11,6 +11,7 @@ pub mod restart;
 use crate::context::Cycle;
 use chrono::{DateTime, FixedOffset};
 use hathi_model::command::{CommandReply, OperatorReply, RestartConditions, ScheduledRestart};
+use hathi_model::rule::Rule;
 use serde_json::{Map, Value};
 
 /// Returns an answer that does not wait for a task.
@@ -21,7 +22,7 @@ pub fn reply_now(status: u16, text: impl Into<String>) -> Option<CommandReply> {
 /// Ends the wait of a restart. The HA loop answers its client.
 fn give_up_restart(cycle: &mut Cycle<'_>, why: &str) {
     if cycle.loop_state.restart_wait.take().is_some() {
-        cycle.add_warning("HA-828", format!("the restart is given up: {why}"));
+        cycle.add_warning(Rule::RestartWaits, format!("the restart is given up: {why}"));
     }
 }
 

@@ -5,6 +5,7 @@ use crate::decision::Decision;
 use crate::freshness;
 use crate::upstream::{clone_source, is_promotion_pending};
 use hathi_model::observation::{DataDirContent, ServerStatus, WalEnd};
+use hathi_model::rule::Rule;
 use hathi_model::task::{ReinitReason, Task};
 use hathi_model::testing::mutation::{Mutation, is_mutated};
 
@@ -96,7 +97,8 @@ pub async fn reinitialize(
         if !force {
             return ReinitDecision::Refused(format!("{} already in progress", task.name));
         }
-        cycle.add_reason("HA-055", format!("{} is cancelled for a forced reinitialize", task.name));
+        let why = format!("{} is cancelled for a forced reinitialize", task.name);
+        cycle.add_reason(Rule::Reinitialize, why);
         cycle.ports.postgres.cancel();
         return ReinitDecision::AfterTask;
     }
@@ -111,7 +113,10 @@ pub async fn reinitialize(
             "the leader {leader} has not published the address of its PostgreSQL, can not reinitialize"
         ));
     };
-    cycle.add_reason("HA-055", format!("an operator asked for a new copy of {}", source.name));
+    cycle.add_reason(
+        Rule::Reinitialize,
+        format!("an operator asked for a new copy of {}", source.name),
+    );
     let follow = cycle.upstream(&leader).unwrap_or_else(|| source.clone());
     let why = ReinitReason::Asked { from_leader, force };
     // A server that takes writes has to stop at once, without any checks before.

@@ -12,6 +12,7 @@ use hathi_model::command::{OperatorReply, RestartConditions};
 use hathi_model::decision::Lock;
 use hathi_model::effects::StartMode;
 use hathi_model::observation::ControlState;
+use hathi_model::rule::Rule;
 use hathi_model::task::{Task, TaskOutcome};
 use hathi_model::testing::mutation::{Mutation, is_mutated};
 
@@ -46,7 +47,7 @@ pub async fn start_now(
     next_task: Option<&'static str>,
 ) -> Result<Option<Decision>, OperatorReply> {
     if let Some(why) = unsatisfied_condition(cycle, &restart.conditions) {
-        cycle.add_reason("REST-220", why);
+        cycle.add_reason(Rule::RestartRefused, why);
         let refusal = OperatorReply::new(503, "restart conditions are not satisfied");
         return Err(refusal.with_reasons([why.to_owned()]));
     }
@@ -78,14 +79,15 @@ pub async fn start_if_due(cycle: &mut Cycle<'_>, decision: Decision) -> Decision
         (None, Some(_) | None) => false,
     };
     if restarted && !is_mutated(Mutation::ScheduleOutlivesItsServer) {
-        cycle.add_reason("HA-078", "the server was restarted since; the schedule is dropped");
+        let why = "the server was restarted since; the schedule is dropped";
+        cycle.add_reason(Rule::ScheduledRestart, why);
         cycle.loop_state.scheduled_restart = None;
         return decision;
     }
     match cycle.schedule_state(&scheduled.at) {
         ScheduleState::Later(_) | ScheduleState::Paused => return decision,
         ScheduleState::Stale => {
-            cycle.add_reason("HA-074", "the scheduled restart is too old");
+            cycle.add_reason(Rule::Schedule, "the scheduled restart is too old");
             cycle.loop_state.scheduled_restart = None;
             return decision;
         }
@@ -97,18 +99,18 @@ pub async fn start_if_due(cycle: &mut Cycle<'_>, decision: Decision) -> Decision
     // Whatever the result is, it is attempted only once. (INV-24)
     cycle.loop_state.scheduled_restart = None;
     if let Some(why) = unsatisfied_condition(cycle, &scheduled.conditions) {
-        cycle.add_reason("HA-078", why);
+        cycle.add_reason(Rule::ScheduledRestart, why);
         return decision;
     }
     let restart = RestartWait::new(scheduled.conditions, cycle.now());
     match prepare_task(cycle, restart).await {
         Ok(None) => decision,
         Ok(Some(task)) => {
-            cycle.add_reason("HA-078", "the scheduled restart is due");
+            cycle.add_reason(Rule::ScheduledRestart, "the scheduled restart is due");
             Decision::task("restart initiated", task)
         }
         Err(why) => {
-            cycle.add_reason("HA-078", why);
+            cycle.add_reason(Rule::ScheduledRestart, why);
             decision
         }
     }
@@ -137,7 +139,8 @@ async fn has_to_wait(cycle: &mut Cycle<'_>, restart: &mut RestartWait) -> Result
         return Err(preparation::describe_refusal(&awaited));
     }
     restart.shown = preparation::describe_wait(&awaited);
-    cycle.add_reason("HA-828", format!("the restart waits: {}", restart.shown.behind.join("; ")));
+    let why = format!("the restart waits: {}", restart.shown.behind.join("; "));
+    cycle.add_reason(Rule::RestartWaits, why);
     cycle.wake_at(now.plus(preparation::recheck_interval_ms(waited_ms).min(left_ms)));
     Ok(true)
 }

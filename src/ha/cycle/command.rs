@@ -9,6 +9,7 @@ use crate::cycle::perform::{Outcome, perform};
 use crate::cycle::situation::Situation;
 use crate::loop_state::small_parts::RestartWait;
 use hathi_model::command::{CommandReply, MemberCommand, OperatorReply};
+use hathi_model::rule::Rule;
 use hathi_model::task::Task;
 
 /// Decides, and carries out the operator's command if there is one.
@@ -63,7 +64,7 @@ pub async fn decide_with_command(
         && let Err(refusal) = restart_after(cycle, restart, &mut outcome).await
     {
         let why = refusal.reasons.first().unwrap_or(&refusal.text);
-        cycle.add_warning("HA-828", format!("the restart is given up: {why}"));
+        cycle.add_warning(Rule::RestartWaits, format!("the restart is given up: {why}"));
         outcome.restart_refusal = Some(refusal);
     }
     (situation, outcome, reply)

@@ -9,6 +9,7 @@ use crate::failsafe;
 use crate::rules::fencing::{self, DemotionMargins};
 use hathi_model::decision::Lock;
 use hathi_model::observation::ServerStatus;
+use hathi_model::rule::Rule;
 use hathi_model::testing::mutation::{Mutation, is_mutated};
 use std::sync::Arc;
 
@@ -40,14 +41,14 @@ pub async fn extend_lease_during_task(cycle: &mut Cycle<'_>) {
 /// Decides when the DCS does not answer, or did not confirm the lock in time.
 pub async fn on_dcs_unreachable(cycle: &mut Cycle<'_>) -> Decision {
     if cycle.settings.pause {
-        cycle.add_reason("HA-150", "in a pause a DCS outage changes nothing");
+        cycle.add_reason(Rule::OutageInPause, "in a pause a DCS outage changes nothing");
         return Decision::line("DCS is not accessible");
     }
     if !cycle.pg.alive {
         return Decision::line("DCS is not accessible");
     }
     if !cycle.pg.may_become_primary() {
-        cycle.add_reason("HA-152", "a standby waits for the DCS");
+        cycle.add_reason(Rule::StandbyAwaitsDcs, "a standby waits for the DCS");
         // It is armed if a promotion was postponed, and the next attempt arms it again.
         if fencing::cannot_write(&cycle.pg.server) {
             cycle.ports.watchdog.disable();
@@ -85,7 +86,8 @@ pub async fn on_dcs_unreachable(cycle: &mut Cycle<'_>) -> Decision {
     match until {
         Some(until) if !cycle.is_demotion_due(until) => {
             let remaining_ms = until.since(cycle.now());
-            cycle.add_reason("HA-304", format!("the lease is valid for another {remaining_ms} ms"));
+            let why = format!("the lease is valid for another {remaining_ms} ms");
+            cycle.add_reason(Rule::LeaseDeadline, why);
             let at = until.minus(DemotionMargins::of(cycle.settings.timing).demote);
             let retry_at = cycle.now().plus(FAILSAFE_RETRY_MS);
             let at = if cycle.settings.failsafe_mode { at.min(retry_at) } else { at };
@@ -93,7 +95,7 @@ pub async fn on_dcs_unreachable(cycle: &mut Cycle<'_>) -> Decision {
                 .again_at(at)
         }
         Some(_) | None => {
-            cycle.add_reason("HA-153", "the lease ends and the DCS does not answer");
+            cycle.add_reason(Rule::LeaseEnds, "the lease ends and the DCS does not answer");
             let line = "demoting self because DCS is not accessible and I was a leader";
             Decision::demote(line, DemotionCause::LeaseEnds { until })
         }

@@ -13,6 +13,7 @@ use crate::decision::Decision;
 use hathi_dcs::State;
 use hathi_model::decision::Lock;
 use hathi_model::observation::DataDirContent;
+use hathi_model::rule::Rule;
 use hathi_model::testing::mutation::{Mutation, hidden, is_mutated};
 
 /// What a cycle concludes from a new view before it decides. The default is that of a cycle without one.
@@ -69,7 +70,7 @@ pub fn first_situation(cycle: &Cycle<'_>, findings: &Findings) -> Situation {
 /// Goes through the situations that apply until one decides, and performs its action. The last four always decide.
 pub async fn decide(cycle: &mut Cycle<'_>, findings: &Findings) -> (Situation, Outcome) {
     if is_mutated(Mutation::HiddenInput) {
-        cycle.add_reason("INV-32", format!("turn {} of this program", hidden()));
+        cycle.add_reason(Rule::HiddenInput, format!("turn {} of this program", hidden()));
     }
     let facts = collect_facts(cycle, findings);
     if !facts.has_task && !facts.is_starting {

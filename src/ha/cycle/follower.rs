@@ -12,6 +12,7 @@ use crate::upstream::choose_upstream;
 use hathi_dcs::{MemberName, Role};
 use hathi_model::advice::describe_delay;
 use hathi_model::observation::ServerStatus;
+use hathi_model::rule::Rule;
 use hathi_model::task::{ReinitReason, Task};
 use hathi_model::testing::mutation::{Mutation, is_mutated};
 use hathi_model::upstream::{FollowChange, Upstream};
@@ -39,15 +40,14 @@ pub struct FollowPlan {
 pub async fn follow(cycle: &mut Cycle<'_>, leader: &MemberName) -> Decision {
     if cycle.pg.may_become_primary() && !is_mutated(Mutation::KeepAfterLoss) {
         // That is immediate in a standby cluster too: a fast stop could last until that cluster is promoted.
-        cycle.add_reason("HA-065", format!("a primary without the lock; {leader} holds it"));
+        let why = format!("a primary without the lock; {leader} holds it");
+        cycle.add_reason(Rule::PrimaryWithoutLock, why);
         let line = format!("demoting self because {leader} holds the leader lock");
         return Decision::demote(line, DemotionCause::NoLock);
     }
     if cycle.settings.standby_cluster.is_some() && cycle.upstream(leader).is_none() {
-        cycle.add_reason(
-            "HA-111",
-            format!("{leader} has not published the address of its PostgreSQL"),
-        );
+        let why = format!("{leader} has not published the address of its PostgreSQL");
+        cycle.add_reason(Rule::NoLeaderAddress, why);
         return Decision::line("continue following the old known standby leader");
     }
     let plan = FollowPlan {
@@ -70,7 +70,7 @@ pub async fn apply_follow_plan(cycle: &mut Cycle<'_>, plan: FollowPlan) -> Decis
         // The role of PostgreSQL is unknown; an operator may have promoted it in a pause. So it is observed again long
         // before the next cycle would be due.
         let why = format!("PostgreSQL does not answer: {why}");
-        cycle.add_reason("HA-017", why);
+        cycle.add_reason(Rule::Unresponsive, why);
         let again = cycle.now().plus(UNRESPONSIVE_POLL_MS);
         let line = format!("postgres communication error; I am ({})", cycle.my_name());
         return Decision::line(line).again_at(again);
@@ -98,14 +98,19 @@ pub async fn apply_follow_plan(cycle: &mut Cycle<'_>, plan: FollowPlan) -> Decis
     if cycle.loop_state.rewind == RewindState::NotNeeded
         && target_timeline::blocks_streaming(cycle.loop_state.target_timeline.wanted, &cycle.pg)
     {
-        cycle.add_reason("HA-380", "my recovery target is another timeline than the leader's");
+        let why = "my recovery target is another timeline than the leader's";
+        cycle.add_reason(Rule::WrongTargetTimeline, why);
         let task = Task::Follow { upstream: plan.upstream, restart: true };
         return Decision::task("restarting to follow the timeline of the leader", task);
     }
     let Some(upstream) = plan.upstream else {
         return if cycle.settings.nostream {
-            stop_streaming(cycle, ("HA-125", "nostream"), Decision::line(plan.line).idle(is_idle))
-                .await
+            stop_streaming(
+                cycle,
+                (Rule::Upstream, "nostream"),
+                Decision::line(plan.line).idle(is_idle),
+            )
+            .await
         } else {
             Decision::line(plan.line).idle(is_idle)
         };
@@ -116,7 +121,7 @@ pub async fn apply_follow_plan(cycle: &mut Cycle<'_>, plan: FollowPlan) -> Decis
             cycle.loop_state.follower.has_other_upstream = false;
             let delay = cycle.pg.awaited_delay().map(describe_delay);
             if let Some(delay) = &delay {
-                cycle.add_reason("HA-612", format!("{} {delay}", cycle.my_name()));
+                cycle.add_reason(Rule::ApplyDelay, format!("{} {delay}", cycle.my_name()));
             }
             let line = Decision::line(plan.line).idle(is_idle);
             match &cycle.pg.server {
@@ -148,7 +153,7 @@ pub async fn apply_follow_plan(cycle: &mut Cycle<'_>, plan: FollowPlan) -> Decis
             }
         }
         FollowChange::Reload => {
-            cycle.add_reason("HA-125", format!("following {}", upstream.name));
+            cycle.add_reason(Rule::Upstream, format!("following {}", upstream.name));
             // First make sure that the leader has all WAL of this member: a different timeline with the same number
             // would be streamed without an error. One check in a cycle is enough.
             if !was_check_due {
@@ -187,7 +192,8 @@ pub async fn apply_follow_plan(cycle: &mut Cycle<'_>, plan: FollowPlan) -> Decis
             }
         }
         FollowChange::Restart => {
-            cycle.add_reason("HA-125", format!("following {} needs a restart", upstream.name));
+            let why = format!("following {} needs a restart", upstream.name);
+            cycle.add_reason(Rule::Upstream, why);
             cycle.loop_state.rewind.request_check();
             let task = Task::Follow { upstream: Some(upstream), restart: true };
             Decision::task("changing primary_conninfo and restarting", task)
@@ -221,7 +227,7 @@ fn schedule_after_reload(
 /// it, or the stream is not the continuation of its own WAL.
 pub async fn stop_streaming(
     cycle: &mut Cycle<'_>,
-    (rule, why): (&'static str, &'static str),
+    (rule, why): (Rule, &'static str),
     line: Decision,
 ) -> Decision {
     let by = cycle.deadline(2_000);
@@ -256,7 +262,7 @@ async fn handle_missing_wal(
         return None;
     }
     let name = upstream.name.clone();
-    cycle.add_failure("HA-316", format!("{name} no longer has all WAL that I need"));
+    cycle.add_failure(Rule::WalIsGone, format!("{name} no longer has all WAL that I need"));
     let source = leader.and_then(|leader| cycle.upstream(leader));
     match source {
         Some(source)
@@ -319,7 +325,7 @@ async fn try_delta_copy(cycle: &mut Cycle<'_>, leader: Option<&MemberName>) -> O
         .copy_failure
         .clone()
         .unwrap_or(format!("{} does not send the WAL that I need", leader.name));
-    cycle.add_reason("HA-360", why);
+    cycle.add_reason(Rule::DeltaCopy, why);
     let fallback = may_copy_all.then(|| leader.clone());
     let line =
         format!("the WAL that I need does not come from {}: trying a delta copy", leader.name);
@@ -332,10 +338,8 @@ async fn try_delta_copy(cycle: &mut Cycle<'_>, leader: Option<&MemberName>) -> O
 fn recheck_stalled_streaming(cycle: &mut Cycle<'_>) {
     let now = cycle.now();
     if cycle.loop_state.follower.is_recheck_due(now, cycle.settings.timing.loop_wait_ms()) {
-        cycle.add_reason(
-            "PG-143",
-            "still not streaming: can this data directory follow the leader?",
-        );
+        let why = "still not streaming: can this data directory follow the leader?";
+        cycle.add_reason(Rule::NotStreaming, why);
         cycle.loop_state.rewind.invalidate_good_result();
     }
 }

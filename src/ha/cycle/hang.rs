@@ -14,6 +14,7 @@ use hathi_dcs::{Deadline, State};
 use hathi_model::ha_settings::HaSettings;
 use hathi_model::observation::HangStatus;
 use hathi_model::ports::Ports;
+use hathi_model::rule::Rule;
 use hathi_model::task::TaskKind;
 use hathi_model::testing::mutation::{Mutation, is_mutated};
 
@@ -66,7 +67,7 @@ pub async fn replace_hung_server(cycle: &mut Cycle<'_>) -> Option<Decision> {
         return None;
     }
     let silent_ms = cycle.pg.hang.silent_ms;
-    cycle.add_reason("HA-470", format!("PostgreSQL has answered no session for {silent_ms} ms"));
+    cycle.add_reason(Rule::Hung, format!("PostgreSQL has answered no session for {silent_ms} ms"));
     if !has_successor {
         kill_server(cycle);
         return Some(Decision::line("stopping PostgreSQL, which hangs, to start it again"));
@@ -111,10 +112,8 @@ pub async fn supervise_stop(cycle: &mut Cycle<'_>, task: RunningTask) {
     {
         return;
     }
-    cycle.add_reason(
-        "HA-471",
-        "PostgreSQL does not answer or does not stop, so it is stopped immediately",
-    );
+    let why = "PostgreSQL does not answer or does not stop, so it is stopped immediately";
+    cycle.add_reason(Rule::StopHangs, why);
     // The candidate of a switchover is elected without a comparison, which is safe only after a clean stop.
     if is_switchover {
         let by = cycle.begin_write();

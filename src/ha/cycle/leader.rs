@@ -23,6 +23,7 @@ use hathi_dcs::{DcsError, Expect, MemberName, Record, Reservation, Role, Status,
 use hathi_model::decision::Lock;
 use hathi_model::effects::StopRequest;
 use hathi_model::observation::ServerStatus;
+use hathi_model::rule::Rule;
 use hathi_model::task::{Task, TaskKind};
 use hathi_model::testing::mutation::{Mutation, is_mutated};
 
@@ -32,7 +33,7 @@ pub fn on_lock_lost(cycle: &mut Cycle<'_>, holder: Option<MemberName>) -> Decisi
         return Decision::line("not promoting because failed to update leader lock in DCS");
     }
     let owner = holder.as_ref().map_or("no member that is known", MemberName::as_str);
-    cycle.add_reason("HA-063", format!("the lock belongs to {owner}"));
+    cycle.add_reason(Rule::LockLost, format!("the lock belongs to {owner}"));
     if is_mutated(Mutation::KeepAfterLoss) {
         return Decision::line("kept on purpose");
     }
@@ -46,7 +47,7 @@ pub async fn run_as_leader(cycle: &mut Cycle<'_>) -> Decision {
         return decision;
     }
     if let Some(successor) = sync::detachment::successor(cycle) {
-        cycle.add_reason("HA-414", format!("/sync names {successor} as the leader"));
+        cycle.add_reason(Rule::Superseded, format!("/sync names {successor} as the leader"));
         let line = format!("demoting self: {successor} has taken over");
         return Decision::demote(line, DemotionCause::Superseded);
     }
@@ -88,7 +89,7 @@ async fn demote_on_dead_disk(cycle: &mut Cycle<'_>) -> Option<Decision> {
         return None;
     }
     let why = format!("a write to the data directory has not ended for {stalls_ms} ms");
-    cycle.add_reason("HA-314", why);
+    cycle.add_reason(Rule::DiskUnresponsive, why);
     if !on_leader::can_any_member_take_over(cycle).await {
         return None;
     }
@@ -116,7 +117,7 @@ fn warn_of_slow_stop(cycle: &mut Cycle<'_>) {
     cycle.loop_state.last_seen.slow_stop_ms = Some(stop_ms);
     let sufficient_ttl = stop_ms.saturating_mul(12).div_ceil(1000);
     cycle.add_reason(
-        "HA-321",
+        Rule::SlowStop,
         format!(
             "a fast stop took {stop_ms} ms here, and the lease leaves {available_ms} ms for it: a demotion \
              in a DCS outage would end in an immediate stop; a ttl of {sufficient_ttl} s would do"
@@ -126,7 +127,7 @@ fn warn_of_slow_stop(cycle: &mut Cycle<'_>) {
 
 /// Ends the cycle early because the DCS is slow and the lease runs down. The next cycle deals with that.
 fn end_cycle_early(cycle: &mut Cycle<'_>) -> Decision {
-    cycle.add_reason("HA-304", "the lease is running out while the DCS is slow");
+    cycle.add_reason(Rule::LeaseDeadline, "the lease is running out while the DCS is slow");
     let at = cycle.now();
     Decision::line(format!("I am ({}), the leader, and the DCS is slow", cycle.my_name()))
         .again_at(at)
@@ -150,7 +151,7 @@ pub async fn write_status(cycle: &mut Cycle<'_>) {
         // The lock may have been revoked since the renewal, and a successor may have written. (INV-29)
         let expect = cycle.view.status_version.map_or(Expect::Absent, Expect::Version);
         if let Err(error) = cycle.ports.dcs.write_status(&status, expect, by).await {
-            cycle.add_reason("HA-066", format!("status was not written: {error}"));
+            cycle.add_reason(Rule::RecordNotWritten, format!("status was not written: {error}"));
         }
     }
 }
@@ -160,7 +161,7 @@ pub async fn write_missing_records(cycle: &mut Cycle<'_>) {
     if cycle.view.system_id().is_none()
         && let Some(mine) = cycle.pg.system_id.clone()
     {
-        cycle.add_reason("HA-007", "initialize does not hold a system identifier");
+        cycle.add_reason(Rule::MissingInitialize, "initialize does not hold a system identifier");
         let expect = match cycle.view.initialize {
             None => Expect::Absent,
             Some(_) => Expect::Anything,
@@ -174,7 +175,7 @@ pub async fn write_missing_records(cycle: &mut Cycle<'_>) {
         && !dynamic.is_empty()
         && config_source::unknown_reason(&cycle.settings, &cycle.view).is_none()
     {
-        cycle.add_reason("HA-008", "/config is absent, empty, or cannot be read");
+        cycle.add_reason(Rule::MissingConfig, "/config is absent, empty, or cannot be read");
         let by = cycle.begin_write();
         // The cluster runs with this configuration, so the limits for a new one do not apply.
         let _ = cycle.ports.dcs.write(Record::Config(&dynamic), Expect::Anything, by).await;
@@ -223,7 +224,7 @@ pub async fn enforce_primary(cycle: &mut Cycle<'_>) -> Decision {
         ServerStatus::Unresponsive(why) => {
             let why = why.clone();
             // That alone is no reason for a demotion. `hang` has the limit.
-            cycle.add_reason("HA-017", format!("PostgreSQL does not answer: {why}"));
+            cycle.add_reason(Rule::Unresponsive, format!("PostgreSQL does not answer: {why}"));
             Decision::line(format!("postgres communication error; I am ({me}), the leader"))
         }
         ServerStatus::Down | ServerStatus::Starting => {
@@ -233,7 +234,7 @@ pub async fn enforce_primary(cycle: &mut Cycle<'_>) -> Decision {
             match config_source::unknown_reason(&cycle.settings, &cycle.view) {
                 // The lock dates from before a restart of this agent.
                 Some(why) => {
-                    cycle.add_reason("CFG-494", why);
+                    cycle.add_reason(Rule::UnknownConfig, why);
                     let line = "released leader key: the configuration of the cluster is not known";
                     Decision::release(line, ReleaseCause::UnknownConfiguration)
                 }
@@ -263,7 +264,8 @@ pub fn arm_watchdog(cycle: &Cycle<'_>) -> Result<(), String> {
 
 /// Demotes a primary, or releases the leader lock, because a required watchdog does not work.
 fn on_watchdog_failure(cycle: &mut Cycle<'_>, why: &str) -> Decision {
-    cycle.add_reason("HA-100", format!("the watchdog is required and does not work: {why}"));
+    let why = format!("the watchdog is required and does not work: {why}");
+    cycle.add_reason(Rule::WatchdogFailed, why);
     if cycle.pg.is_primary {
         let line = "Demoting self because watchdog could not be activated";
         return Decision::demote(line, DemotionCause::CannotFence);
@@ -276,12 +278,12 @@ fn on_watchdog_failure(cycle: &mut Cycle<'_>, why: &str) -> Decision {
 async fn promote(cycle: &mut Cycle<'_>) -> Decision {
     if !cycle.ports.promises.suspend_promises(cycle.now()) {
         // The lock may be the late result of an election from before the promise.
-        cycle.add_reason("HA-103", "I promised a primary without the DCS not to lead");
+        cycle.add_reason(Rule::Promised, "I promised a primary without the DCS not to lead");
         let line = "released leader key: another member goes on as the leader";
         return Decision::release(line, ReleaseCause::Promised);
     }
     if let Some(why) = cycle.ports.fence.failure_reason() {
-        cycle.add_reason("HA-091", format!("the guard does not work: {why}"));
+        cycle.add_reason(Rule::CannotFence, format!("the guard does not work: {why}"));
         let line = "released leader key: PostgreSQL could not be fenced here";
         return Decision::release(line, ReleaseCause::CannotFence);
     }
@@ -289,12 +291,13 @@ async fn promote(cycle: &mut Cycle<'_>) -> Decision {
     let race_view = cycle.loop_state.election.race_view.as_ref();
     let trace = race_view.and_then(|before| find_leader_trace(before, &cycle.view));
     if trace.is_some() || failsafe::is_self_outside_map(cycle) {
-        cycle.add_reason("HA-080", "another member led after I was found eligible");
+        cycle.add_reason(Rule::Race, "another member led after I was found eligible");
         let line = "released leader key: the cluster went on without me";
         return Decision::release(line, ReleaseCause::Superseded);
     }
     if let Some(until) = sync::detachment::awaited_stop(cycle) {
-        cycle.add_reason("HA-551", "the former primary may still act on the other groups of Citus");
+        let why = "the former primary may still act on the other groups of Citus";
+        cycle.add_reason(Rule::AwaitsFormerPrimary, why);
         // This wait is no lack of progress.
         cycle.loop_state.progress.restart_promotion();
         let line = "postponing promotion until the former primary has stopped";
@@ -320,7 +323,8 @@ async fn promote(cycle: &mut Cycle<'_>) -> Decision {
     let reserved = match reserved {
         Ok(reserved) => reserved,
         Err(error) => {
-            cycle.add_failure("HA-510", format!("the next timeline was not reserved: {error}"));
+            let why = format!("the next timeline was not reserved: {error}");
+            cycle.add_failure(Rule::TimelineNotReserved, why);
             let line = "postponing promotion because its timeline is not reserved";
             return Decision::line(line).again_at(cycle.now().plus(100));
         }
@@ -342,7 +346,8 @@ async fn promote(cycle: &mut Cycle<'_>) -> Decision {
         return Decision::line(line).again_at(cycle.now().plus(500));
     }
     if let Err(error) = cycle.set_first_synchronized_slots().await {
-        cycle.add_reason("PG-570", format!("synchronized_standby_slots was not set: {error}"));
+        let why = format!("synchronized_standby_slots was not set: {error}");
+        cycle.add_reason(Rule::SynchronizedSlots, why);
         let line = "postponing promotion because the failover slots are not prepared";
         return Decision::line(line).again_at(cycle.now().plus(500));
     }
@@ -406,7 +411,8 @@ async fn abandon_slow_promotion(cycle: &mut Cycle<'_>) -> Option<Decision> {
             Decision::line("looking again: the promotion has ended").again_at(cycle.now()),
         );
     }
-    cycle.add_reason("HA-387", "my promotion makes no progress, and another member can take over");
+    let why = "my promotion makes no progress, and another member can take over";
+    cycle.add_reason(Rule::PromotionTimedOut, why);
     let line = "demoting self because the promotion takes too long";
     Some(Decision::demote(line, DemotionCause::PromotionTimedOut))
 }
@@ -429,10 +435,8 @@ fn leave_dead_timeline(cycle: &mut Cycle<'_>) -> Option<Decision> {
         let line = "postponing promotion: the WAL up to a later timeline may still arrive";
         return Some(Decision::line(line).again_at(now.plus(500)));
     }
-    cycle.add_reason(
-        "HA-381",
-        "I have the history of a later timeline, and not the WAL that leads there",
-    );
+    let why = "I have the history of a later timeline, and not the WAL that leads there";
+    cycle.add_reason(Rule::UnreachableTimeline, why);
     cycle.loop_state.progress.restart_promotion();
     let task = Task::Follow { upstream: None, restart: true };
     Some(Decision::task("restarting on my own timeline before the promotion", task))
@@ -447,7 +451,7 @@ fn warn_of_unsafe_slots(cycle: &mut Cycle<'_>) {
             "the logical slots {slots} may lack rows of the system catalogs, because the former leader did not \
              keep them for this member yet: if decoding fails, create the slots again and copy the tables anew"
         );
-        cycle.add_warning("PG-274", why);
+        cycle.add_warning(Rule::UnsafeSlots, why);
     }
 }
 
@@ -473,7 +477,7 @@ fn start_promotion_checkpoint(cycle: &mut Cycle<'_>) {
     if cycle.loop_state.leader.checkpoint != PromotionCheckpoint::Due {
         return;
     }
-    cycle.add_reason("PG-065", "checkpoint after promotion");
+    cycle.add_reason(Rule::PromotionCheckpoint, "checkpoint after promotion");
     cycle.loop_state.leader.checkpoint = PromotionCheckpoint::Running;
 }
 
@@ -487,7 +491,7 @@ async fn start_requested_checkpoint(cycle: &mut Cycle<'_>) {
     let Some(position) = position.filter(|_| is_free) else { return };
     let by = cycle.deadline(1_000);
     if cycle.ports.postgres.control(by).await.is_some_and(|it| it.checkpoint < position) {
-        cycle.add_reason("HA-829", "checkpoint for a standby that is about to stop");
+        cycle.add_reason(Rule::RestartCheckpoint, "checkpoint for a standby that is about to stop");
         cycle.loop_state.leader.checkpoint = PromotionCheckpoint::Running;
     }
 }
@@ -523,7 +527,7 @@ async fn write_history(cycle: &mut Cycle<'_>, timeline: Timeline) {
     if new == cycle.view.history {
         return;
     }
-    cycle.add_reason("HA-120", format!("history now ends before timeline {timeline}"));
+    cycle.add_reason(Rule::HistoryWritten, format!("history now ends before timeline {timeline}"));
     let by = cycle.dcs_deadline();
     // The next cycle repeats it.
     let _ = cycle.ports.dcs.write_history(&new, by).await;
@@ -613,17 +617,15 @@ fn cancel_task_on_lock_loss(
     }
     cancel_task(cycle, task);
     if effect == OnLockLoss::CancelAndStop {
-        cycle
-            .add_reason("HA-163", format!("the lock was lost during {}; it is stopped", task.name));
+        let why = format!("the lock was lost during {}; it is stopped", task.name);
+        cycle.add_reason(Rule::TaskStopped, why);
         cycle.loop_state.rewind.request_check();
         // The signal is sent whether or not the stream is read. The task notices that the server
         // ended.
         drop(cycle.ports.postgres.stop(how));
     } else {
-        cycle.add_reason(
-            "HA-162",
-            format!("the lock was lost during {}; it is cancelled", task.name),
-        );
+        let why = format!("the lock was lost during {}; it is cancelled", task.name);
+        cycle.add_reason(Rule::TaskCancelled, why);
     }
 }
 
@@ -643,7 +645,8 @@ async fn supervise_crash_recovery(
     if !on_leader::can_any_member_take_over(cycle).await {
         return line;
     }
-    cycle.add_reason("HA-160", "the crash recovery takes too long, and a member can take over");
+    let why = "the crash recovery takes too long, and a member can take over";
+    cycle.add_reason(Rule::RecoveryTimedOut, why);
     cycle.loop_state.recovery.must_release_lock = true;
     cancel_task(cycle, task);
     Decision::line("terminated crash recovery because of startup timeout")

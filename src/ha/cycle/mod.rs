@@ -45,6 +45,7 @@ use hathi_model::command::CommandReply;
 use hathi_model::decision::{Lock, ObservedAt, Reason};
 use hathi_model::observation::Observation;
 use hathi_model::ports::Ports;
+use hathi_model::rule::Rule;
 use hathi_model::settings::ConfigSource;
 use hathi_model::task::{Task, TaskKind};
 use hathi_model::testing::mutation::{Mutation, is_mutated};
@@ -172,7 +173,7 @@ async fn run_with_view(
     let mut cycle =
         Cycle { ports, lease, loop_state, settings, view, pg, lock, reasons, wake, observed_at };
     if let Some(promise) = promise {
-        cycle.add_reason("HA-103", promise);
+        cycle.add_reason(Rule::Promised, promise);
     }
     cycle.loop_state.gate.is_admitted &= lease.until(cycle.now()).is_some();
     cycle.lock = match name::judge(&mut cycle).await {
@@ -227,7 +228,7 @@ async fn run_without_dcs(
         observed_at,
     };
     let reply = commands::refuse_without_dcs(&mut cycle);
-    cycle.add_reason("HA-001", format!("the DCS could not be read: {error}"));
+    cycle.add_reason(Rule::DcsUnreadable, format!("the DCS could not be read: {error}"));
     if !cycle.settings.pause {
         dcs_outage::extend_lease_during_task(&mut cycle).await;
     }
@@ -255,7 +256,10 @@ async fn apply_configuration(
         return;
     }
     if let Err(why) = ports.configuration.apply(&config.value).await {
-        reasons.push(Reason::new("CFG-038", format!("/config keeps its old values: {why}")));
+        reasons.push(Reason::new(
+            Rule::ConfigRejected,
+            format!("/config keeps its old values: {why}"),
+        ));
     }
 }
 
@@ -283,7 +287,7 @@ fn agree_on_ttl(
         Some(_) | None if is_short => "all members support a ttl below 20 s".to_owned(),
         Some(_) | None => "a ttl below 20 s is no longer used".to_owned(),
     };
-    reasons.push(Reason::new("HA-324", why));
+    reasons.push(Reason::new(Rule::ShortTtl, why));
 }
 
 impl Cycle<'_> {
@@ -344,7 +348,7 @@ impl Cycle<'_> {
         if self.loop_state.last_seen.copy_choice != self.pg.copy_choice {
             self.loop_state.last_seen.copy_choice.clone_from(&self.pg.copy_choice);
             if let Some(choice) = self.pg.copy_choice.clone() {
-                self.add_reason("PG-636", choice);
+                self.add_reason(Rule::CopyMethod, choice);
             }
         }
         if self.view.pending_failover().is_none() || self.view.leader_name() != Some(self.my_name())

@@ -21,6 +21,7 @@ use futures::stream::StreamExt;
 use hathi_dcs::{AgentId, MemberData, Role, State};
 use hathi_model::decision::Lock;
 use hathi_model::observation::{DataDirContent, ServerStatus};
+use hathi_model::rule::Rule;
 use hathi_model::task::TaskKind;
 use hathi_model::testing::mutation::{Mutation, is_mutated};
 
@@ -72,7 +73,7 @@ async fn contest_record(cycle: &mut Cycle<'_>, record: &MemberData) -> NameClaim
     // If both have a lease, the lock does not tell them apart. Then it is better that both give it up.
     let is_second_primary = other.is_living && record.role == Some(Role::Primary);
     if (is_creating || cycle.lease.until(now).is_some()) && !is_second_primary {
-        cycle.add_reason("HA-441", "another agent has written my member record");
+        cycle.add_reason(Rule::NameTaken, "another agent has written my member record");
         return NameClaim::Held;
     }
     let may_be_abandoned = cycle.settings.member_records_stay
@@ -170,12 +171,14 @@ pub async fn stand_by(cycle: &mut Cycle<'_>) -> Option<Decision> {
     let me = cycle.my_name().clone();
     let (rule, why, must_not_stream) = match cycle.loop_state.name.claim {
         NameClaim::Held => return None,
-        NameClaim::UnprovenLock { .. } => {
-            ("HA-442", format!("the leader lock of {me} may be that of another agent"), false)
-        }
-        NameClaim::Taken => ("HA-441", format!("another agent has the name {me}"), true),
+        NameClaim::UnprovenLock { .. } => (
+            Rule::UnprovenLock,
+            format!("the leader lock of {me} may be that of another agent"),
+            false,
+        ),
+        NameClaim::Taken => (Rule::NameTaken, format!("another agent has the name {me}"), true),
         NameClaim::Vacant => (
-            "HA-443",
+            Rule::NameVacant,
             format!("the cluster may depend on the other agent with the name {me}"),
             true,
         ),

@@ -14,6 +14,7 @@ use hathi_dcs::{ClusterView, Stored, Version};
 use hathi_model::decision::Lock;
 use hathi_model::observation::DataDirContent;
 use hathi_model::operation::Operations;
+use hathi_model::rule::Rule;
 use hathi_model::testing::mutation::{Mutation, is_mutated};
 use hathi_model::upgrade::UpgradeWork;
 use std::sync::Arc;
@@ -80,7 +81,8 @@ async fn reconcile(cycle: &mut Cycle<'_>) {
     };
     let ports = cycle.ports;
     if must_write {
-        cycle.add_reason("HA-504", "/operation is absent, or older than the records known here");
+        let why = "/operation is absent, or older than the records known here";
+        cycle.add_reason(Rule::OperationOutdated, why);
         let by = cycle.begin_write();
         // The next cycle repeats it.
         let _ = Operations::update(&*ports.dcs, by, |all, view| Ok(add_copy(all, own, view))).await;

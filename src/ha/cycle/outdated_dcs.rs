@@ -9,13 +9,14 @@
 //! A follower needs no rule of its own, because it asks the leader's PostgreSQL before it streams or rewinds.
 
 use crate::context::Cycle;
-use crate::cycle::election::{self, RaceRefusal};
+use crate::cycle::election;
 use crate::cycle::promotion_checks;
 use crate::decision::{Decision, DemotionCause, ReleaseCause};
 use crate::loop_state::records::Outdated;
 use crate::loop_state::rewind::RewindState;
 use crate::peers;
 use crate::rules::divergence::Divergence;
+use crate::rules::election_refusal::ElectionRefusal;
 use crate::rules::outdated_records::{self, Candidate, sync_record};
 use crate::rules::{lineage, sync};
 use crate::switchover::request::is_manual_failover;
@@ -26,6 +27,7 @@ use hathi_model::cluster_notes::RecordsNote;
 use hathi_model::decision::Lock;
 use hathi_model::observation::{DataDirContent, DivergedData, ServerStatus};
 use hathi_model::peers::Probe;
+use hathi_model::rule::Rule;
 use hathi_model::testing::mutation::{Mutation, is_mutated};
 
 /// Times in milliseconds: until a write is tried again, the limit for the deletion of an old lock, and how long a
@@ -159,7 +161,7 @@ fn judge_records(cycle: &mut Cycle<'_>, note: &mut RecordsNote) {
         return;
     };
     if before.is_none() {
-        cycle.add_reason("HA-451", why.clone());
+        cycle.add_reason(Rule::DcsOutdated, why.clone());
     }
     note.has_seen_rollback |= is_current && !is_hearsay;
     let first = Outdated {
@@ -200,7 +202,7 @@ async fn on_own_lock(cycle: &mut Cycle<'_>) -> Option<Decision> {
     if may_write || cycle.settings.pause {
         return None;
     }
-    cycle.add_reason("HA-453", "the leader lock in my name is one of the old records");
+    cycle.add_reason(Rule::OldRecords, "the leader lock in my name is one of the old records");
     Some(Decision::release("released leader key: it is from the past", ReleaseCause::OutdatedLock))
 }
 
@@ -213,7 +215,7 @@ async fn reclaim_lock(cycle: &mut Cycle<'_>) -> Option<Decision> {
         return None;
     }
     if let Some(why) = promotion_checks::check_running_server(cycle).await {
-        cycle.add_reason("HA-452", format!("the records of the DCS are old, but {why}"));
+        cycle.add_reason(Rule::LockReclaimed, format!("the records of the DCS are old, but {why}"));
         let line = format!("demoting self: {why}");
         return Some(Decision::demote(line, DemotionCause::NoLock));
     }
@@ -226,10 +228,11 @@ async fn reclaim_lock(cycle: &mut Cycle<'_>) -> Option<Decision> {
         return None;
     }
     if let Some(lock) = cycle.view.leader.clone() {
-        cycle.add_reason("HA-452", format!("the lock of {} is one of the old records", lock.name));
+        let why = format!("the lock of {} is one of the old records", lock.name);
+        cycle.add_reason(Rule::LockReclaimed, why);
         let by = cycle.deadline(REVOKE_LIMIT_MS);
         if let Err(error) = cycle.ports.dcs.revoke_leader(lock.version, by).await {
-            cycle.add_reason("HA-452", format!("it was not deleted: {error}"));
+            cycle.add_reason(Rule::LockReclaimed, format!("it was not deleted: {error}"));
         }
         if !cycle.reload_view().await || !cycle.view.is_unlocked() {
             let line = Decision::line("taking the leader lock back from the old records");
@@ -247,7 +250,7 @@ pub async fn replace_records(cycle: &mut Cycle<'_>) -> Option<Decision> {
         cycle.loop_state.records.replaced = Some((cycle.now(), outdated.why.clone()));
     }
     let error = write_records(cycle, &outdated).await.err()?;
-    cycle.add_failure("HA-453", format!("the old records were not replaced: {error}"));
+    cycle.add_failure(Rule::OldRecords, format!("the old records were not replaced: {error}"));
     let line = "I own the leader lock, and the old records are not replaced yet";
     Some(Decision::line(line).again_at(cycle.now().plus(RETRY_MS)))
 }
@@ -272,7 +275,7 @@ async fn write_records(cycle: &mut Cycle<'_>, outdated: &Outdated) -> Result<(),
 
 /// Checks whether this standby may lead although the records are outdated. `None`: they are not, or an operator has
 /// named this member since.
-pub async fn check_candidate(cycle: &mut Cycle<'_>) -> Option<Result<(), RaceRefusal>> {
+pub async fn check_candidate(cycle: &mut Cycle<'_>) -> Option<Result<(), ElectionRefusal>> {
     let state = &cycle.loop_state.records;
     let (outdated, mut note) = (state.outdated.clone()?, state.note.clone()?);
     let is_named = cycle.view.pending_failover().is_some_and(|request| {
@@ -284,7 +287,7 @@ pub async fn check_candidate(cycle: &mut Cycle<'_>) -> Option<Result<(), RaceRef
         return None;
     }
     if cycle.settings.pause_is_unclear {
-        return Some(Err(("CFG-495", "pause in /config is neither on nor off".into())));
+        return Some(Err(ElectionRefusal::UnclearPause));
     }
     let end = cycle.pg.wal_end()?;
     let me = Candidate {
@@ -317,9 +320,9 @@ pub async fn check_candidate(cycle: &mut Cycle<'_>) -> Option<Result<(), RaceRef
     }
     let verdict = outdated_records::check_candidate(me, &note, &answers);
     if let Some(outdated) = &mut cycle.loop_state.records.outdated {
-        outdated.refusal = verdict.clone().err();
+        outdated.refusal = verdict.as_ref().err().map(ToString::to_string);
     }
-    Some(verdict.map_err(|why| ("HA-454", why)))
+    Some(verdict)
 }
 
 /// Keeps data that have diverged from a leader which may have been chosen by old records.

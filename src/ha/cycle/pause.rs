@@ -9,10 +9,12 @@ use crate::decision::{Decision, ReleaseCause};
 use crate::failsafe;
 use crate::loop_state::rewind::RewindState;
 use crate::loop_state::small_parts::PauseState;
+use crate::rules::election_refusal::ElectionRefusal;
 use crate::switchover::request;
 use hathi_dcs::{Role, State};
 use hathi_model::decision::Lock;
 use hathi_model::observation::{ControlState, DataDirContent, ServerStatus};
+use hathi_model::rule::Rule;
 use hathi_model::testing::mutation::{Mutation, is_mutated};
 
 /// Disarms the guard and the watchdog, because the operator is responsible for PostgreSQL.
@@ -33,10 +35,8 @@ pub async fn on_pause_ended(cycle: &mut Cycle<'_>) {
     cycle.loop_state.recovery.ran_single_user = false;
     cycle.distrust_cache();
     if cycle.holds_lock() {
-        cycle.add_reason(
-            "HA-138",
-            "the pause is over; the lock is confirmed before anything is done",
-        );
+        let why = "the pause is over; the lock is confirmed before anything is done";
+        cycle.add_reason(Rule::PauseEnded, why);
         cycle.confirm_lock().await;
     }
     detect_unobserved_promotion(cycle).await;
@@ -61,7 +61,8 @@ async fn detect_unobserved_promotion(cycle: &mut Cycle<'_>) {
             | ControlState::ShutDown
     );
     if is_primary && !control.has_standby_signal {
-        cycle.add_reason("HA-138", "PostgreSQL does not answer, and pg_control shows a primary");
+        let why = "PostgreSQL does not answer, and pg_control shows a primary";
+        cycle.add_reason(Rule::PauseEnded, why);
         cycle.ports.postgres.set_role(Role::Primary);
         cycle.pg.role = Role::Primary;
         cycle.pg.is_primary = true;
@@ -82,11 +83,11 @@ pub async fn on_server_running(cycle: &mut Cycle<'_>) -> Decision {
         Lock::Free => match check_may_lead(cycle).await {
             // An operator has named this member, or it led before.
             Ok(()) => election::acquire_lock(cycle).await,
-            Err((rule, why)) => {
+            Err(refusal) => {
                 if matches!(cycle.pg.server, ServerStatus::Primary { .. }) {
                     publish_as_primary(cycle).await;
                 }
-                cycle.add_reason(rule, why);
+                cycle.add_reason(refusal.rule(), refusal.to_string());
                 Decision::line(format!("no action. I am ({me})"))
             }
         },
@@ -95,7 +96,7 @@ pub async fn on_server_running(cycle: &mut Cycle<'_>) -> Decision {
             leader::on_lock_lost(cycle, None)
         }
         Lock::Lost { .. } if cycle.pg.is_primary => {
-            cycle.add_reason("HA-063", "in pause a primary goes on without the lock");
+            cycle.add_reason(Rule::LockLost, "in pause a primary goes on without the lock");
             Decision::line("continue to run as primary after failing to update leader lock in DCS")
         }
         Lock::Lost { .. } | Lock::Unseen { .. } => {
@@ -119,7 +120,7 @@ pub fn on_missing_data(cycle: &mut Cycle<'_>) -> Option<Decision> {
     }
     if cycle.holds_lock() {
         let line = "released leader key: there is no data here";
-        return Some(give_up_lock(cycle, "HA-013", line, ReleaseCause::NoData));
+        return Some(give_up_lock(cycle, Rule::NoData, line, ReleaseCause::NoData));
     }
     Some(Decision::line(what))
 }
@@ -127,14 +128,16 @@ pub fn on_missing_data(cycle: &mut Cycle<'_>) -> Option<Decision> {
 /// Releases the leader lock if the data directory belongs to another cluster.
 pub fn on_foreign_data(cycle: &mut Cycle<'_>) -> Option<Decision> {
     let Some(mine) = cycle.pg.system_id.clone() else {
-        cycle.add_reason("HA-035", "the system identifier of the data directory cannot be read");
+        let why = "the system identifier of the data directory cannot be read";
+        cycle.add_reason(Rule::UnreadableSystemId, why);
         return Some(Decision::line(super::startup::UNREADABLE_SYSTEM_ID));
     };
     let theirs = cycle.view.system_id().filter(|theirs| *theirs != mine)?;
-    cycle.add_reason("HA-037", format!("my system identifier is {mine}, the cluster's {theirs}"));
+    let why = format!("my system identifier is {mine}, the cluster's {theirs}");
+    cycle.add_reason(Rule::OtherCluster, why);
     if cycle.holds_lock() {
         let line = "released leader key: another cluster's data";
-        return Some(give_up_lock(cycle, "HA-037", line, ReleaseCause::NoData));
+        return Some(give_up_lock(cycle, Rule::OtherCluster, line, ReleaseCause::NoData));
     }
     None
 }
@@ -149,7 +152,7 @@ pub async fn on_server_down(cycle: &mut Cycle<'_>) -> Decision {
     cycle.ports.postgres.report_demotion();
     if cycle.holds_lock() {
         let line = "removed leader lock because postgres is not running";
-        return give_up_lock(cycle, "HA-040", line, ReleaseCause::Paused);
+        return give_up_lock(cycle, Rule::DownInPause, line, ReleaseCause::Paused);
     }
     let led_by_another = match cycle.lock {
         Lock::Other { .. } => true,
@@ -157,7 +160,8 @@ pub async fn on_server_down(cycle: &mut Cycle<'_>) -> Decision {
     };
     if led_by_another && (cycle.loop_state.pause.owes_restart || is_mutated(Mutation::PauseStarts))
     {
-        cycle.add_reason("HA-040", "a requested failover stopped it; it comes back as a replica");
+        let why = "a requested failover stopped it; it comes back as a replica";
+        cycle.add_reason(Rule::DownInPause, why);
         return recovery::start_as_standby(cycle).await;
     }
     cycle.loop_state.recovery.is_start_pending = false;
@@ -172,7 +176,7 @@ async fn on_standby_with_lock(cycle: &mut Cycle<'_>) -> Decision {
         // promotion. If the lock were released now, another member could be promoted beside it.
         // (INV-23)
         let why = format!("PostgreSQL does not answer: {why}");
-        cycle.add_reason("HA-017", why);
+        cycle.add_reason(Rule::Unresponsive, why);
         return Decision::line("postgres communication error");
     }
     let is_requested = cycle
@@ -180,7 +184,8 @@ async fn on_standby_with_lock(cycle: &mut Cycle<'_>) -> Decision {
         .pending_failover()
         .is_some_and(|request| request.value.candidate.as_ref() == Some(cycle.my_name()));
     if is_requested && !cycle.is_standby_cluster() {
-        cycle.add_reason("HA-061", "an operator asked for me; the promotion is not finished");
+        let why = "an operator asked for me; the promotion is not finished";
+        cycle.add_reason(Rule::PromotionInPause, why);
         return leader::enforce_primary(cycle).await;
     }
     if cycle.settings.standby_cluster.is_some() {
@@ -198,7 +203,12 @@ async fn on_standby_with_lock(cycle: &mut Cycle<'_>) -> Decision {
             }
         };
     }
-    give_up_lock(cycle, "HA-131", "released leader key voluntarily", ReleaseCause::Paused)
+    give_up_lock(
+        cycle,
+        Rule::StandbyInPause,
+        "released leader key voluntarily",
+        ReleaseCause::Paused,
+    )
 }
 
 /// Shows the role of a primary without the leader lock, which an operator may have promoted. (INV-30)
@@ -216,15 +226,15 @@ async fn on_second_primary(cycle: &mut Cycle<'_>, holder: &hathi_dcs::MemberName
         return follower::follow(cycle, holder).await;
     }
     publish_as_primary(cycle).await;
-    cycle.add_reason("HA-134", format!("a primary beside {holder} is left alone in pause"));
+    cycle.add_reason(Rule::Paused, format!("a primary beside {holder} is left alone in pause"));
     Decision::line(format!("no action. I am ({}), a primary without the lock", cycle.my_name()))
 }
 
 /// Checks whether this member may take the leader lock in a pause.
-async fn check_may_lead(cycle: &mut Cycle<'_>) -> Result<(), election::RaceRefusal> {
+async fn check_may_lead(cycle: &mut Cycle<'_>) -> Result<(), ElectionRefusal> {
     let ttl = cycle.settings.timing.ttl_ms();
     if cycle.loop_state.election.is_abstaining(cycle.now(), ttl) {
-        return Err(("HA-083", "I released the leader lock a moment ago".into()));
+        return Err(ElectionRefusal::Abstaining);
     }
     let request = cycle.view.pending_failover().map(|stored| stored.value.clone());
     if let Some(request) = request.filter(|request| request.scheduled_at.is_none())
@@ -232,16 +242,17 @@ async fn check_may_lead(cycle: &mut Cycle<'_>) -> Result<(), election::RaceRefus
     {
         match &request.candidate {
             Some(candidate) if candidate == cycle.my_name() => {
-                return election::check_manual_race(cycle, &request).await;
+                return election::check_request(cycle, &request).await;
             }
             Some(candidate) if cycle.pg.is_primary && cycle.view.member(candidate).is_none() => {
-                cycle.add_reason("HA-075", format!("{candidate} is not there any more"));
+                let why = format!("{candidate} is not there any more");
+                cycle.add_reason(Rule::RequestedCandidate, why);
                 let by = cycle.begin_write();
                 // The next cycle repeats it.
                 let _ = request::clear(cycle.ports, &cycle.view, by).await;
             }
-            Some(candidate) => return Err(("HA-075", format!("left to {candidate}"))),
-            None => return Err(("HA-075", "in pause only to a named candidate".into())),
+            Some(candidate) => return Err(ElectionRefusal::LeftTo(candidate.clone())),
+            None => return Err(ElectionRefusal::NoCandidateInPause),
         }
     }
     let was_leader = match &cycle.pg.server {
@@ -251,25 +262,20 @@ async fn check_may_lead(cycle: &mut Cycle<'_>) -> Result<(), election::RaceRefus
             cycle.settings.standby_cluster.is_some() && cycle.pg.role == Role::StandbyLeader
         }
         ServerStatus::Down | ServerStatus::Starting | ServerStatus::Unresponsive(_) => {
-            return Err(("HA-085", "PostgreSQL does not answer here".into()));
+            return Err(ElectionRefusal::NotRunning);
         }
     };
     if !was_leader {
-        return Err(("HA-088", "in a pause only an operator can have a member promoted".into()));
+        return Err(ElectionRefusal::Paused);
     }
     match cycle.view.system_id() {
         None => Ok(()),
         Some(theirs) if Some(&theirs) == cycle.pg.system_id.as_ref() => Ok(()),
-        Some(theirs) => Err(("HA-086", format!("the cluster's system identifier is {theirs}"))),
+        Some(theirs) => Err(ElectionRefusal::OtherCluster(theirs.to_string())),
     }
 }
 
-fn give_up_lock(
-    cycle: &mut Cycle<'_>,
-    rule: &'static str,
-    line: &str,
-    cause: ReleaseCause,
-) -> Decision {
+fn give_up_lock(cycle: &mut Cycle<'_>, rule: Rule, line: &str, cause: ReleaseCause) -> Decision {
     cycle.add_reason(rule, line);
     Decision::release(line, cause)
 }

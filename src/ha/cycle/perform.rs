@@ -15,6 +15,7 @@ use crate::loop_state::rewind::RewindState;
 use hathi_dcs::{Millis, Role};
 use hathi_model::command::OperatorReply;
 use hathi_model::event::LoopExit;
+use hathi_model::rule::Rule;
 use hathi_model::task::{Demotion, ReinitReason, Task};
 use hathi_model::testing::mutation::{Mutation, is_mutated};
 
@@ -170,7 +171,7 @@ async fn find_refusal(cycle: &mut Cycle<'_>, decision: &Decision) -> Option<Deci
         }
     };
     if cycle.settings.pause && !is_allowed_in_pause {
-        cycle.add_reason("HA-134", format!("in pause not done: {name}"));
+        cycle.add_reason(Rule::Paused, format!("in pause not done: {name}"));
         return Some(Decision::line(format!("not done in pause: {}", decision.line)));
     }
     match age {

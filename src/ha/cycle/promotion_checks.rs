@@ -1,7 +1,7 @@
 //! The gate: what a member shows before it becomes a primary, on whatever way.
 //!
 //! ```text
-//!  an election ─────────────────────► own data, timelines of all members ──┐   positions and votes: election.rs
+//!  an election ─────────────────────► own data, timelines of all members ──┐   positions and votes: election
 //!  the lock is found, server runs ──► own data, answers of all members ────┼─► primary
 //!  a stopped primary starts ────────► own data, answers of all members ────┘
 //! ```
@@ -24,6 +24,7 @@ use hathi_model::observation::{
 use hathi_model::operation::OperationStep;
 use hathi_model::peers::Probe;
 use hathi_model::restore::Restore;
+use hathi_model::rule::Rule;
 use hathi_model::testing::mutation::{Mutation, is_mutated};
 
 /// Time until a member that the gate keeps down looks again.
@@ -325,7 +326,7 @@ pub async fn confirm_claim(cycle: &mut Cycle<'_>) -> Option<Decision> {
     if !cycle.pg.is_primary {
         return Some(give_up_lock(cycle, &why, ReleaseCause::FailedGate));
     }
-    cycle.add_reason("HA-372", format!("the leader lock has my name, but {why}"));
+    cycle.add_reason(Rule::ClaimRefused, format!("the leader lock has my name, but {why}"));
     Some(Decision::demote(format!("demoting self: {why}"), DemotionCause::FailedGate))
 }
 
@@ -416,7 +417,7 @@ fn keep_server_down(cycle: &mut Cycle<'_>) -> Decision {
     if cycle.holds_lock() {
         return give_up_lock(cycle, &why, ReleaseCause::FailedGate);
     }
-    cycle.add_reason("HA-373", why.clone());
+    cycle.add_reason(Rule::KeptDown, why.clone());
     cycle.ports.watchdog.disable();
     Decision::line(format!("not starting PostgreSQL: {why}"))
         .again_at(cycle.now().plus(KEEP_DOWN_POLL_MS))
@@ -424,6 +425,6 @@ fn keep_server_down(cycle: &mut Cycle<'_>) -> Decision {
 
 /// Gives up the lock of a member that accepts no writes. An election follows.
 fn give_up_lock(cycle: &mut Cycle<'_>, why: &str, cause: ReleaseCause) -> Decision {
-    cycle.add_reason("HA-372", format!("the leader lock has my name, but {why}"));
+    cycle.add_reason(Rule::ClaimRefused, format!("the leader lock has my name, but {why}"));
     Decision::release(format!("released leader key: {why}"), cause)
 }

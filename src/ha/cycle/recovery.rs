@@ -11,6 +11,7 @@ use hathi_dcs::{Role, State, Timeline};
 use hathi_model::decision::Lock;
 use hathi_model::delta_copy::PendingStep;
 use hathi_model::observation::{ControlData, ControlState};
+use hathi_model::rule::Rule;
 use hathi_model::task::{ReinitReason, Task};
 
 /// Judges a start in the first cycle after it. `None`: PostgreSQL runs, or has to be rewound first.
@@ -23,7 +24,7 @@ pub fn judge_start(cycle: &mut Cycle<'_>) -> Option<Decision> {
         }
         return None;
     }
-    cycle.add_reason("HA-054", "PostgreSQL does not run after it was started");
+    cycle.add_reason(Rule::StartFailed, "PostgreSQL does not run after it was started");
     if cycle.holds_lock() {
         let line = "removed leader key after trying and failing to start postgres";
         return Some(Decision::release(line, ReleaseCause::StartFailed));
@@ -55,7 +56,7 @@ pub async fn on_server_down(cycle: &mut Cycle<'_>) -> Decision {
 async fn recover_server(cycle: &mut Cycle<'_>) -> Decision {
     let crashed = cycle.pg.state.implies_crash();
     if crashed && cycle.pg.state != State::Crashed {
-        cycle.add_reason("HA-041", "the postmaster is gone");
+        cycle.add_reason(Rule::Crashed, "the postmaster is gone");
         cycle.ports.postgres.set_state(State::Crashed);
         cycle.pg.state = State::Crashed;
     }
@@ -98,7 +99,8 @@ async fn recover_server(cycle: &mut Cycle<'_>) -> Decision {
     if let Lock::Mine { .. } = cycle.lock
         && cycle.settings.standby_cluster.is_none()
     {
-        cycle.add_reason("HA-045", "I own the lock; the promotion comes after the start");
+        let why = "I own the lock; the promotion comes after the start";
+        cycle.add_reason(Rule::StartWithLock, why);
         cycle.loop_state.rewind = RewindState::Unchecked;
         let task = Task::Follow { upstream: None, restart: false };
         return Decision::task("starting as readonly because i had the session lock", task);
@@ -118,12 +120,14 @@ async fn fail_over(cycle: &mut Cycle<'_>, crashed: bool) -> Option<Decision> {
         && !has_recovered
         && on_leader::can_any_member_take_over(cycle).await
     {
-        cycle.add_reason("HA-042", "primary_start_timeout is 0 and another member can take over");
+        let why = "primary_start_timeout is 0 and another member can take over";
+        cycle.add_reason(Rule::FailoverAfterCrash, why);
         let line = "stopped PostgreSQL to fail over after a crash";
         return Some(Decision::release(line, ReleaseCause::Crashed));
     }
     if has_crashed_too_often(cycle) && on_leader::can_any_member_take_over(cycle).await {
-        cycle.add_reason("HA-313", "it crashed too often, and another member can take over");
+        let why = "it crashed too often, and another member can take over";
+        cycle.add_reason(Rule::CrashedTooOften, why);
         let line = "stopped PostgreSQL to fail over after several crashes";
         return Some(Decision::release(line, ReleaseCause::Crashed));
     }
@@ -162,15 +166,16 @@ async fn start_in_place(
         return None;
     }
     if let Err(why) = leader::arm_watchdog(cycle) {
-        cycle.add_reason("HA-100", format!("the watchdog is required and does not work: {why}"));
+        let why = format!("the watchdog is required and does not work: {why}");
+        cycle.add_reason(Rule::WatchdogFailed, why);
         return None;
     }
     let start_ms = u64::from(settings.primary_start_timeout) * 1000;
     let (rule, why, limit_ms) = if resumes {
         let why = "the leader that a restore has stopped starts in place";
-        ("HA-720", why, start_ms.max(settings.timing.ttl_ms()))
+        (Rule::StartAfterRestore, why, start_ms.max(settings.timing.ttl_ms()))
     } else {
-        ("HA-043", "a crashed primary with the lock starts in place", start_ms)
+        (Rule::StartInPlace, "a crashed primary with the lock starts in place", start_ms)
     };
     cycle.add_reason(rule, why);
     let by = cycle.now().plus(limit_ms);
@@ -189,7 +194,7 @@ fn has_crashed_too_often(cycle: &mut Cycle<'_>) -> bool {
 /// which could make this member win the election that it is meant to lose. A new leader ends the wait at once.
 fn yield_to_others(cycle: &mut Cycle<'_>) -> Option<Decision> {
     let until = cycle.loop_state.recovery.yield_until(cycle.view.is_unlocked(), cycle.now())?;
-    cycle.add_reason("HA-026", "the leader lock was released for another member");
+    cycle.add_reason(Rule::YieldsToOthers, "the leader lock was released for another member");
     Some(Decision::line("waiting for another member to take over").again_at(until))
 }
 
@@ -217,7 +222,7 @@ async fn start_single_user_recovery(
             return Some(Decision::line(line).again_at(cycle.now().plus(500)));
         }
     }
-    cycle.add_reason("HA-044", "the server was not shut down cleanly");
+    cycle.add_reason(Rule::CrashRecovery, "the server was not shut down cleanly");
     Some(Decision::task("doing crash recovery in a single user mode", Task::SingleUser))
 }
 
@@ -243,7 +248,8 @@ pub async fn start_as_standby(cycle: &mut Cycle<'_>) -> Decision {
         && cycle.loop_state.rewind.was_executed()
     {
         // Without the WAL of its rewind source it would never finish its recovery.
-        cycle.add_reason("HA-315", "after a rewind it starts only when there is a leader");
+        let why = "after a rewind it starts only when there is a leader";
+        cycle.add_reason(Rule::AwaitsLeader, why);
         return Decision::line("waiting for a leader after a rewind");
     }
     let (upstream, line) = match standby_cluster::start_upstream(cycle) {
@@ -266,7 +272,10 @@ pub async fn start_as_standby(cycle: &mut Cycle<'_>) -> Decision {
         && !cycle.settings.pause
         && let Some(leader) = upstream.clone().filter(|upstream| !upstream.remote)
     {
-        cycle.add_reason("HA-360", "rewound data start only with the WAL since the divergence");
+        cycle.add_reason(
+            Rule::DeltaCopy,
+            "rewound data start only with the WAL since the divergence",
+        );
         if !is_checked {
             return Decision::line(format!("waiting for {} after a rewind", leader.name))
                 .again_at(cycle.now().plus(1_000));
@@ -278,7 +287,7 @@ pub async fn start_as_standby(cycle: &mut Cycle<'_>) -> Decision {
         );
     }
     let upstream = upstream.filter(|_| is_checked);
-    cycle.add_reason("HA-049", "starting as a standby");
+    cycle.add_reason(Rule::StartAsStandby, "starting as a standby");
     Decision::task(line, Task::Follow { upstream, restart: false })
 }
 

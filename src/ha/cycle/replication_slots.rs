@@ -12,6 +12,7 @@ use hathi_dcs::{State, Timeline};
 use hathi_model::effects::PgError;
 use hathi_model::observation::ServerStatus;
 use hathi_model::operation::{Operations, UpdateError};
+use hathi_model::rule::Rule;
 use hathi_model::slots::{SlotPlan, UnprovenSlots, UnsyncedSlots};
 use hathi_model::task::Task;
 
@@ -88,12 +89,16 @@ impl Cycle<'_> {
             let reason = match (result, &plan.slots.synchronized) {
                 (Ok(()), Some(slots)) => {
                     let slots = slots.iter().map(String::as_str).collect::<Vec<_>>().join(", ");
-                    Some(("PG-570", format!("synchronized_standby_slots is now '{slots}'")))
+                    Some((
+                        Rule::SynchronizedSlots,
+                        format!("synchronized_standby_slots is now '{slots}'"),
+                    ))
                 }
                 (Ok(()), None) => None,
-                (Err(error), _) => {
-                    Some(("PG-261", format!("slots could not be brought up to date: {error}")))
-                }
+                (Err(error), _) => Some((
+                    Rule::SlotsNotUpdated,
+                    format!("slots could not be brought up to date: {error}"),
+                )),
             };
             if let Some((rule, why)) = reason {
                 self.add_reason(rule, why);
@@ -107,7 +112,7 @@ impl Cycle<'_> {
         if !self.may_copy_slots(announced) {
             return None;
         }
-        self.add_reason("PG-272", format!("logical slots are copied from {}", source.name));
+        self.add_reason(Rule::SlotCopy, format!("logical slots are copied from {}", source.name));
         self.loop_state.slots.on_copy_started(&plan.to_copy);
         Some(Task::CopySlots { source, names: plan.to_copy })
     }
@@ -131,7 +136,7 @@ impl Cycle<'_> {
             history.map(|ends| ends.iter().map(|end| end.switch_lsn).collect());
         let watch = &mut self.loop_state.slot_maintenance.consumers;
         for why in watch.update(&self.settings, &self.view, &self.pg, switches.as_deref()) {
-            self.add_warning("HA-590", why);
+            self.add_warning(Rule::ConsumerIsAhead, why);
         }
         let now = self.now();
         if let Some(at) = self.loop_state.slot_maintenance.consumers.next_look(&self.settings, now)
@@ -170,7 +175,7 @@ impl Cycle<'_> {
             Ok(()) => "the conditions of the logical slots are recorded".to_owned(),
             Err(error) => format!("the conditions of the logical slots were not recorded: {error}"),
         };
-        self.add_reason("HA-730", why);
+        self.add_reason(Rule::SlotConditions, why);
     }
 
     /// Sets `synchronized_standby_slots` before the promotion, because a consumer may connect before the first cycle
@@ -190,7 +195,7 @@ impl Cycle<'_> {
             && let Err(error) = self.ports.postgres.set_slots(&creation, self.deadline(1_000)).await
         {
             // A server without a free slot must still be promoted.
-            self.add_reason("PG-261", format!("slots could not be created: {error}"));
+            self.add_reason(Rule::SlotsNotUpdated, format!("slots could not be created: {error}"));
             slots.retain(|slot| is_usable(&self.pg, slot));
         }
         if slots == self.pg.replication.failover.waits_for.iter().cloned().collect() {
@@ -225,7 +230,7 @@ impl Cycle<'_> {
         self.distrust_cache();
         if let Some(first) = &first {
             let why = format!("the leader's logical slots are copied after {first} is ready");
-            self.add_reason("PG-458", why);
+            self.add_reason(Rule::AwaitsSlotCopy, why);
         }
         let is_waiting = first.is_some() || announced;
         self.wake_at(now.plus(if is_waiting { COPY_POLL_MS } else { 0 }));

@@ -21,6 +21,7 @@ use hathi_model::decision::Lock;
 use hathi_model::observation::{DataDirContent, Observation};
 use hathi_model::operation::{self, OperationKind, OperationStep, Operations};
 use hathi_model::restore::{AbandonedTimeline, Restore, RestoreCheck};
+use hathi_model::rule::Rule;
 use hathi_model::task::{RestoreWork, Task, TaskKind};
 use hathi_model::testing::mutation::{Mutation, is_mutated};
 use hathi_model::upstream::TimelineEnd;
@@ -160,7 +161,8 @@ async fn write(cycle: &mut Cycle<'_>, seen: &Restore, change: impl Fn(&mut Resto
     });
     match written.await {
         Ok(_) => cycle.wake_at(cycle.now()),
-        Err(error) => cycle.add_reason("HA-395", format!("/operation was not written: {error}")),
+        Err(error) => cycle
+            .add_reason(Rule::OperationNotWritten, format!("/operation was not written: {error}")),
     }
 }
 
@@ -183,21 +185,20 @@ pub async fn decide(cycle: &mut Cycle<'_>, part: &Part) -> Decision {
     match part {
         Part::Recover(restore) => recover(cycle, restore).await,
         Part::Finish => {
-            cycle.add_reason("HA-397", "the restored data are the cluster's");
+            cycle.add_reason(Rule::Restored, "the restored data are the cluster's");
             start("taking over with the restored data", RestoreWork::Finish)
         }
         Part::Undo(id) => {
-            cycle.add_reason("HA-398", format!("the restore {id} failed or was cancelled"));
+            let why = format!("the restore {id} failed or was cancelled");
+            cycle.add_reason(Rule::RestoreUndone, why);
             start("putting the old data back", RestoreWork::Undo { id: id.clone() })
         }
         Part::Wait(restore) => {
             Decision::line(format!("waiting for {} to restore the cluster", restore.member))
         }
         Part::Replace(restore) => {
-            cycle.add_reason(
-                "HA-399",
-                format!("my data are from before the restore {}", restore.id),
-            );
+            let why = format!("my data are from before the restore {}", restore.id);
+            cycle.add_reason(Rule::DataBeforeRestore, why);
             match cycle.lock {
                 Lock::Other { .. } => start(
                     "setting the old data aside",
@@ -214,7 +215,7 @@ pub async fn decide(cycle: &mut Cycle<'_>, part: &Part) -> Decision {
 
 /// Stops PostgreSQL. A standby first receives all WAL of the leader, so that a restore that is undone loses no commit.
 fn stop_server(cycle: &mut Cycle<'_>, part: &Part) -> Decision {
-    cycle.add_reason("HA-396", "PostgreSQL must not run here during the restore");
+    cycle.add_reason(Rule::Restore, "PostgreSQL must not run here during the restore");
     let line = "stopping PostgreSQL for the restore";
     if cycle.pg.may_become_primary() && !cycle.holds_lock() {
         return Decision::demote(line, DemotionCause::Restore);
@@ -247,7 +248,7 @@ async fn recover(cycle: &mut Cycle<'_>, restore: &Restore) -> Decision {
         && cycle.pg.storage.restore.origin.as_ref() == Some(&restore.id);
     let history = Box::new(ClusterHistory::of(restore, &cycle.view));
     if !is_recovered {
-        cycle.add_reason("HA-396", "all servers are down");
+        cycle.add_reason(Rule::Restore, "all servers are down");
         let (id, target) = (restore.id.clone(), restore.target.clone());
         let work = RestoreWork::Recover { id, target, history };
         return Decision::task("restoring the cluster from a backup", Task::Restore(work));
@@ -256,7 +257,7 @@ async fn recover(cycle: &mut Cycle<'_>, restore: &Restore) -> Decision {
     let restored_id = cycle.pg.system_id.as_ref().map(|id| id.as_str().to_owned());
     let restored_major = restored_id.as_deref().and_then(|id| operations.major_of(id));
     if let Some(why) = restored_major.and_then(|major| restore.check_programs(major).err()) {
-        cycle.add_reason("HA-728", why.clone());
+        cycle.add_reason(Rule::MissingPrograms, why.clone());
         cycle.loop_state.restore.failure = Some(why);
         return Decision::line("a member cannot run the restored data").again_at(cycle.now());
     }
@@ -304,7 +305,9 @@ async fn follow_formation(cycle: &mut Cycle<'_>, restore: &Restore) -> bool {
             })
             .await
         }
-        Err(error) => cycle.add_reason("HA-997", format!("the groups were not read: {error}")),
+        Err(error) => {
+            cycle.add_reason(Rule::GroupsUnreadable, format!("the groups were not read: {error}"))
+        }
     }
     false
 }

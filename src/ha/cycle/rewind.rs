@@ -14,6 +14,7 @@ use crate::rules::timeline_origin;
 use crate::switchover::on_leader;
 use hathi_dcs::{Deadline, Role};
 use hathi_model::observation::{DivergedData, ServerStatus, WalEnd};
+use hathi_model::rule::Rule;
 use hathi_model::task::{ReinitReason, Task};
 use hathi_model::testing::mutation::{Mutation, is_mutated};
 use hathi_model::upstream::{LocalEnd, SourceHistory, TimelineEnd, Upstream};
@@ -68,10 +69,8 @@ pub async fn rewind_if_needed(
         // No server is stopped, and no attempt is used up, for a rewind that cannot begin.
         if let Some(why) = primary_history.as_ref().and_then(|it| it.rewind_login_error.as_ref()) {
             let name = &source.name;
-            cycle.add_failure(
-                "HA-375",
-                format!("the user for pg_rewind cannot log in to {name}: {why}"),
-            );
+            let why = format!("the user for pg_rewind cannot log in to {name}: {why}");
+            cycle.add_failure(Rule::NoRewindLogin, why);
             let line = format!("waiting for a login to {name} before rewind");
             return Some(Decision::line(line).again_at(cycle.now().plus(LOGIN_POLL_MS)));
         }
@@ -91,11 +90,12 @@ pub async fn rewind_if_needed(
         };
         let name = source.name.clone();
         if checkpointing {
-            cycle.add_reason("PG-154", format!("{name} has not finished its checkpoint"));
+            let why = format!("{name} has not finished its checkpoint");
+            cycle.add_reason(Rule::AwaitsCheckpoint, why);
             let line = format!("Waiting for checkpoint on {name} before rewind");
             return Some(Decision::line(line).again_at(cycle.now().plus(500)));
         }
-        cycle.add_reason("HA-047", format!("rewinding to {name}"));
+        cycle.add_reason(Rule::Rewind, format!("rewinding to {name}"));
         let delta_copy = cycle.pg.tries_delta_copy && !source.remote && !cycle.settings.pause;
         let task = Task::Rewind { source, stop_first: running, delta_copy };
         return Some(Decision::task(format!("running pg_rewind from {name}"), task));
@@ -104,12 +104,12 @@ pub async fn rewind_if_needed(
     if cycle.settings.standby_cluster.is_none()
         && cycle.settings.remove_data_directory_on_diverged_timelines
     {
-        cycle.add_reason("PG-161", "diverged, and pg_rewind is not possible here");
+        cycle.add_reason(Rule::DivergedDataRemoved, "diverged, and pg_rewind is not possible here");
         let task =
             Task::Reinitialize { follow: source.clone(), source, why: ReinitReason::Diverged };
         return Some(Decision::task("reinitializing due to diverged timelines", task));
     }
-    cycle.add_failure("PG-160", "diverged, and neither rewind nor removal is allowed".into());
+    cycle.add_failure(Rule::NoRewind, "diverged, and neither rewind nor removal is allowed".into());
     None
 }
 
@@ -125,14 +125,14 @@ fn preservation_reason(cycle: &Cycle<'_>) -> Option<String> {
 /// Leaves data alone that may be the only copy of confirmed commits, whatever the configuration allows. A stream would
 /// overwrite their WAL.
 async fn preserve_data(cycle: &mut Cycle<'_>, why: String, running: bool) -> Decision {
-    cycle.add_reason("HA-382", why);
+    cycle.add_reason(Rule::DataKept, why);
     // The next leader may have that WAL.
     cycle.loop_state.rewind = RewindState::Check;
     let line = "not following: I have commits that the leader has lost".to_owned();
     if running {
         return follower::stop_streaming(
             cycle,
-            ("HA-382", "my data are kept"),
+            (Rule::DataKept, "my data are kept"),
             Decision::line(line),
         )
         .await;
@@ -142,7 +142,7 @@ async fn preserve_data(cycle: &mut Cycle<'_>, why: String, running: bool) -> Dec
 
 /// Copies again if a delta copy is ahead of the leader that followed its source. It has no WAL for pg_rewind.
 fn replace_unused_copy(cycle: &mut Cycle<'_>, source: Upstream) -> Decision {
-    cycle.add_reason("PG-641", "the delta copy is of a leader whose last WAL is lost");
+    cycle.add_reason(Rule::UnusedCopy, "the delta copy is of a leader whose last WAL is lost");
     let task = Task::Reinitialize { follow: source.clone(), source, why: ReinitReason::Diverged };
     Decision::task("reinitializing due to diverged timelines", task)
 }
@@ -151,7 +151,7 @@ fn replace_unused_copy(cycle: &mut Cycle<'_>, source: Upstream) -> Decision {
 /// A stream that runs already is ended.
 async fn on_other_history(cycle: &mut Cycle<'_>, source: Upstream, running: bool) -> Decision {
     cycle.add_reason(
-        "PG-147",
+        Rule::TimelineHistory,
         format!("pg_rewind cannot find where my WAL diverged from that of {}", source.name),
     );
     // It may be possible to follow another leader.
@@ -172,7 +172,7 @@ async fn on_other_history(cycle: &mut Cycle<'_>, source: Upstream, running: bool
         if running {
             return follower::stop_streaming(
                 cycle,
-                ("PG-147", "another history"),
+                (Rule::TimelineHistory, "another history"),
                 Decision::line(line),
             )
             .await;
@@ -191,7 +191,8 @@ async fn hand_over_lock(cycle: &mut Cycle<'_>) -> Option<Decision> {
     if !may_hand_over || !on_leader::can_any_member_take_over(cycle).await {
         return None;
     }
-    cycle.add_reason("PG-147", "I cannot follow the remote member, but another member can");
+    let why = "I cannot follow the remote member, but another member can";
+    cycle.add_reason(Rule::TimelineHistory, why);
     let line = "released leader key: my timeline diverged from the remote member's";
     Some(Decision::release(line, ReleaseCause::Diverged))
 }
@@ -203,7 +204,7 @@ fn on_rewind_failed(cycle: &mut Cycle<'_>, source: Upstream) -> Option<Decision>
     if !remove || cycle.loop_state.rewind_attempts.rounds.attempts() < 2 {
         return None;
     }
-    cycle.add_reason("PG-160", "pg_rewind failed, and the configuration says to start over");
+    cycle.add_reason(Rule::NoRewind, "pg_rewind failed, and the configuration says to start over");
     // The owner of the lock keeps what it has. (INV-20)
     if cycle.holds_lock() {
         cycle.loop_state.rewind = RewindState::Unchecked;
@@ -223,7 +224,7 @@ async fn check_divergence(
 ) -> bool {
     let by = cycle.deadline(3_000);
     let Some(mut local) = cycle.ports.postgres.local_end(by).await else {
-        cycle.add_reason("PG-144", "the end of this data directory is not known now");
+        cycle.add_reason(Rule::UnknownWalEnd, "the end of this data directory is not known now");
         return true;
     };
     let Some(mut history) = fetch_source_history(cycle, source, awaits_promotion).await else {
@@ -236,7 +237,7 @@ async fn check_divergence(
     // source can confirm that this member can follow it. Only a primary can tell that it cannot.
     let standby_cluster = cycle.settings.standby_cluster.is_some();
     if history.in_recovery && !standby_cluster {
-        cycle.add_reason("PG-145", format!("{} is still in recovery", source.name));
+        cycle.add_reason(Rule::SourceNotReady, format!("{} is still in recovery", source.name));
         return false;
     }
     // The replay may have passed the switch of the timelines during the wait.
@@ -259,9 +260,9 @@ async fn check_divergence(
     let shares_numbers = "we share the numbers of our timelines, not their history";
     let (divergence, rule) =
         if has_foreign_origin || has_forked && local.timeline == history.timeline {
-            (Divergence::OtherHistory(shares_numbers), "PG-147")
+            (Divergence::OtherHistory(shares_numbers), Rule::TimelineHistory)
         } else if has_forked {
-            (Divergence::Diverged(shares_numbers), "PG-147")
+            (Divergence::Diverged(shares_numbers), Rule::TimelineHistory)
         } else {
             compare_histories(&local, &history)
         };
@@ -284,7 +285,8 @@ async fn check_divergence(
             true
         }
         Divergence::Diverged(why) | Divergence::OtherHistory(why) if history.in_recovery => {
-            cycle.add_reason("PG-145", format!("{} is in recovery, and {why}", source.name));
+            let why = format!("{} is in recovery, and {why}", source.name);
+            cycle.add_reason(Rule::SourceNotReady, why);
             false
         }
         Divergence::Diverged(why) => {
@@ -355,7 +357,8 @@ fn judge_leader(
             ) {
                 SourceLineage::Known => {}
                 SourceLineage::Unrecorded => {
-                    cycle.add_failure("HA-513", format!("{leader} has not written /history yet"));
+                    let why = format!("{leader} has not written /history yet");
+                    cycle.add_failure(Rule::AwaitsHistory, why);
                     cycle.wake_at(cycle.now().plus(500));
                     return false;
                 }
@@ -386,7 +389,8 @@ pub async fn shares_timeline(cycle: &mut Cycle<'_>, source: &Upstream) -> bool {
     let is_twin =
         has_other_switch_points(&local, read_history(cycle, &local).await.as_deref(), &history);
     if is_twin {
-        cycle.add_failure("PG-147", format!("the timeline of {} has another history", source.name));
+        let why = format!("the timeline of {} has another history", source.name);
+        cycle.add_failure(Rule::TimelineHistory, why);
     }
     !is_twin
 }
@@ -457,7 +461,8 @@ async fn fetch_source_history(
     match answer {
         Ok(history) => Some(history),
         Err(error) => {
-            cycle.add_failure("PG-145", format!("{} does not answer: {error}", source.name));
+            let why = format!("{} does not answer: {error}", source.name);
+            cycle.add_failure(Rule::SourceNotReady, why);
             None
         }
     }
@@ -473,6 +478,7 @@ fn has_two_origins(
     let (origin, me) = (&cycle.loop_state.origin, cycle.my_name());
     let found = timeline_origin::find_two_origins(origin, &cycle.view, me, local, source, history);
     let Some((originator, other)) = found else { return false };
-    cycle.add_reason("PG-147", format!("{other} began the timeline that I got from {originator}"));
+    let why = format!("{other} began the timeline that I got from {originator}");
+    cycle.add_reason(Rule::TimelineHistory, why);
     true
 }

@@ -10,6 +10,7 @@ use crate::upstream::remote_primary;
 use hathi_dcs::{Expect, MemberName, Role, Timeline};
 use hathi_model::decision::Lock;
 use hathi_model::observation::ServerStatus;
+use hathi_model::rule::Rule;
 use hathi_model::upstream::{FollowChange, Upstream};
 
 /// Notes whether PostgreSQL may still stream from the remote primary.
@@ -26,7 +27,7 @@ pub async fn rearm_fence(cycle: &mut Cycle<'_>) -> bool {
     if !std::mem::take(&mut cycle.loop_state.leader.is_standby_leader) {
         return true;
     }
-    cycle.add_reason("HA-113", "the cluster does not follow another one any more");
+    cycle.add_reason(Rule::ClusterPromoted, "the cluster does not follow another one any more");
     cycle.lease.disable_fencing(cycle.ports, false);
     let confirmed = cycle.confirm_lock().await;
     // If it failed, the next cycle repeats it.
@@ -39,7 +40,7 @@ pub async fn run_standby_leader(cycle: &mut Cycle<'_>) -> Decision {
     let me = cycle.my_name().clone();
     match &cycle.pg.server {
         ServerStatus::Primary { .. } => {
-            cycle.add_reason("HA-116", "a primary in a standby cluster");
+            cycle.add_reason(Rule::ClusterDemoted, "a primary in a standby cluster");
             let line = "cannot be a real primary in standby cluster";
             Decision::demote(line, DemotionCause::StandbyCluster)
         }
@@ -58,7 +59,7 @@ pub async fn run_standby_leader(cycle: &mut Cycle<'_>) -> Decision {
         }
         ServerStatus::Unresponsive(why) => {
             let why = why.clone();
-            cycle.add_reason("HA-017", format!("PostgreSQL does not answer: {why}"));
+            cycle.add_reason(Rule::Unresponsive, format!("PostgreSQL does not answer: {why}"));
             Decision::line(format!("postgres communication error; I am ({me}), the standby leader"))
         }
         ServerStatus::Down | ServerStatus::Starting => {
@@ -91,11 +92,14 @@ async fn clear_primary_records(cycle: &mut Cycle<'_>) {
         let by = cycle.begin_write();
         match cycle.ports.dcs.delete_sync(Expect::Version(stored.version), by).await {
             Ok(()) => {
-                cycle.add_reason("HA-117", "/sync from the time as a primary cluster is deleted");
+                let why = "/sync from the time as a primary cluster is deleted";
+                cycle.add_reason(Rule::PrimaryRecords, why);
                 cycle.set_sync_record(None);
             }
             // The next cycle repeats it.
-            Err(error) => cycle.add_reason("HA-117", format!("/sync was not deleted: {error}")),
+            Err(error) => {
+                cycle.add_reason(Rule::PrimaryRecords, format!("/sync was not deleted: {error}"))
+            }
         }
     }
     if !is_history_outdated {
@@ -112,7 +116,8 @@ async fn clear_primary_records(cycle: &mut Cycle<'_>) {
     for row in rows.filter(|row| !cycle.view.history.entries.contains(row)) {
         row.new_leader = None;
     }
-    cycle.add_reason("HA-117", format!("history ends before timeline {timeline} again"));
+    let why = format!("history ends before timeline {timeline} again");
+    cycle.add_reason(Rule::PrimaryRecords, why);
     let by = cycle.dcs_deadline();
     // The next cycle repeats it.
     let _ = cycle.ports.dcs.write_history(&new, by).await;
@@ -172,7 +177,8 @@ pub async fn request_rewind_after_remote_promotion(cycle: &mut Cycle<'_>) {
     let next = Timeline(standby.timeline.0 + 1);
     let by = cycle.deadline(1_000);
     if cycle.ports.postgres.local_history(next, by).await.is_some() {
-        cycle.add_reason("HA-114", format!("the remote member is on timeline {next} or later"));
+        let why = format!("the remote member is on timeline {next} or later");
+        cycle.add_reason(Rule::RemotePromoted, why);
         cycle.loop_state.rewind.request_check();
     }
 }

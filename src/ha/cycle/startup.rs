@@ -12,6 +12,7 @@ use hathi_model::decision::Lock;
 use hathi_model::delta_copy::PendingStep;
 use hathi_model::event::LoopExit;
 use hathi_model::observation::{DataDirContent, ServerStatus};
+use hathi_model::rule::Rule;
 use hathi_model::task::Task;
 use hathi_model::testing::mutation::{Mutation, is_mutated};
 
@@ -29,13 +30,13 @@ pub async fn on_server_starting(cycle: &mut Cycle<'_>) -> Option<Decision> {
     let is_stuck = cycle.pg.is_start_stuck();
     if is_stuck {
         let why = "PostgreSQL is starting and has made no progress for a minute: its log shows why";
-        cycle.add_warning("HA-351", why);
+        cycle.add_warning(Rule::StartStuck, why);
     }
     match cycle.lock.clone() {
         Lock::Mine { .. } => {}
         // PostgreSQL would accept writes in a moment, without a lease.
         Lock::Lost { .. } | Lock::Free | Lock::Other { .. } if starts_as_primary => {
-            cycle.add_reason("HA-057", "the lock was lost while starting");
+            cycle.add_reason(Rule::LockLostInStart, "the lock was lost while starting");
             let line = "demoting self because leader lock was lost while starting";
             return Some(Decision::demote(line, DemotionCause::NoLock));
         }
@@ -78,10 +79,10 @@ pub async fn on_server_starting(cycle: &mut Cycle<'_>) -> Option<Decision> {
         // Asking the members took time.
         cycle.observe_again().await;
         if matches!(cycle.pg.server, ServerStatus::Primary { .. } | ServerStatus::Standby(_)) {
-            cycle.add_reason("HA-473", "the start has succeeded meanwhile");
+            cycle.add_reason(Rule::StartSucceeded, "the start has succeeded meanwhile");
             return Some(Decision::line("PostgreSQL has started").again_at(cycle.now()));
         }
-        cycle.add_reason("HA-058", format!("not ready after {timeout_ms} ms"));
+        cycle.add_reason(Rule::StartTimedOut, format!("not ready after {timeout_ms} ms"));
         let line = "demoting self because PostgreSQL takes too long to start";
         return Some(Decision::demote(line, DemotionCause::StartTimedOut));
     }
@@ -104,7 +105,7 @@ pub async fn on_empty_data_dir(cycle: &mut Cycle<'_>) -> Option<Decision> {
         cycle.ports.postgres.set_role(Role::Uninitialized);
     }
     if cycle.holds_lock() {
-        cycle.add_reason("HA-013", "I hold the lock and have no data directory");
+        cycle.add_reason(Rule::NoData, "I hold the lock and have no data directory");
         cycle.ports.postgres.report_demotion();
         let line = "released leader key voluntarily as data dir empty or missing";
         return Some(Decision::release(line, ReleaseCause::NoData));
@@ -118,7 +119,7 @@ pub async fn on_empty_data_dir(cycle: &mut Cycle<'_>) -> Option<Decision> {
 /// Stops a server whose data directory is gone or cannot be read. Clients can still write to the files that it has
 /// open, so the leader lock is released after that. (INV-23)
 fn stop_without_data(cycle: &mut Cycle<'_>) -> Decision {
-    cycle.add_reason("HA-013", "PostgreSQL runs, and its data directory is gone or unreadable");
+    cycle.add_reason(Rule::NoData, "PostgreSQL runs, and its data directory is gone or unreadable");
     let cause = DemotionCause::NoData { holds_lock: cycle.holds_lock() };
     Decision::demote("stopping PostgreSQL, whose data directory is gone", cause)
 }
@@ -134,13 +135,14 @@ async fn bootstrap(cycle: &mut Cycle<'_>) -> Decision {
             ));
         };
         let follow = cycle.upstream(&leader).unwrap_or_else(|| source.clone());
-        cycle.add_reason("HA-030", format!("empty data directory, leader {leader}"));
+        cycle.add_reason(Rule::Bootstrap, format!("empty data directory, leader {leader}"));
         let line = format!("trying to bootstrap {}", source.as_origin(&cycle.view));
         return Decision::task(line, Task::Clone { source, follow });
     }
     if cycle.pg.pending_step == Some(PendingStep::ApplyDelta) {
         // This directory may have the last data of the cluster.
-        cycle.add_reason("PG-635", "a delta copy is half applied, and the rest needs no leader");
+        let why = "a delta copy is half applied, and the rest needs no leader";
+        cycle.add_reason(Rule::UnfinishedCopy, why);
         return Decision::task("finishing a delta copy", Task::CloneWithoutLeader);
     }
     let wait_decision = wait_for_bootstrap(cycle);
@@ -155,28 +157,27 @@ async fn bootstrap(cycle: &mut Cycle<'_>) -> Decision {
         None | Some(_) => return copy_without_leader(cycle).unwrap_or(wait_decision),
     };
     if let Err(why) = creation::check(cycle) {
-        cycle.add_reason("HA-456", why.clone());
+        cycle.add_reason(Rule::NoPermit, why.clone());
         // No event reports the operator's file.
         let again = cycle.now().plus(PERMIT_POLL_MS);
         return Decision::line(format!("not creating a cluster: {why}")).again_at(again);
     }
     if let Some(why) = config_source::unknown_reason(&cycle.settings, &cycle.view) {
-        cycle.add_reason("CFG-494", why);
+        cycle.add_reason(Rule::UnknownConfig, why);
         return Decision::line(format!("not creating a cluster: {why}"));
     }
     let by = cycle.begin_write();
     match cycle.ports.dcs.write_initialize("", expect, by).await {
         Ok(()) => {
-            cycle.add_reason(
-                "HA-030",
-                "this member creates the cluster: it has acquired the initialize key",
-            );
+            let why = "this member creates the cluster: it has acquired the initialize key";
+            cycle.add_reason(Rule::Bootstrap, why);
             // The version of `initialize` shows later whether this member still owns the key.
             if !cycle.reload_view().await || !cycle.view.is_bootstrapping() {
                 return Decision::line("acquired the initialize key, and cannot read it");
             }
             if let Some(remote) = remote_primary(cycle) {
-                cycle.add_reason("HA-030", "the cluster begins as a copy of the remote member");
+                let why = "the cluster begins as a copy of the remote member";
+                cycle.add_reason(Rule::Bootstrap, why);
                 let line = "trying to bootstrap a new standby leader";
                 return Decision::task(line, Task::BootstrapStandbyLeader { remote });
             }
@@ -196,10 +197,8 @@ fn copy_without_leader(cycle: &mut Cycle<'_>) -> Option<Decision> {
     if !cycle.settings.copies_without_leader {
         return None;
     }
-    cycle.add_reason(
-        "HA-030",
-        "empty data directory, no leader, a replica method that needs no leader",
-    );
+    let why = "empty data directory, no leader, a replica method that needs no leader";
+    cycle.add_reason(Rule::Bootstrap, why);
     Some(Decision::task("trying to bootstrap without leader", Task::CloneWithoutLeader))
 }
 
@@ -240,7 +239,8 @@ fn detect_abandoned_bootstrap(cycle: &mut Cycle<'_>) -> AbandonedBootstrap {
     if now < certain_at {
         return AbandonedBootstrap::CertainAt(certain_at);
     }
-    cycle.add_reason("HA-308", "initialize is empty and no member creates the cluster");
+    let why = "initialize is empty and no member creates the cluster";
+    cycle.add_reason(Rule::BootstrapAbandoned, why);
     AbandonedBootstrap::Since(version)
 }
 
@@ -277,13 +277,14 @@ pub(super) const UNREADABLE_SYSTEM_ID: &str = "system ID is invalid or cannot be
 /// Checks that the data directory belongs to this cluster. `None`: it does.
 pub async fn check_system_identifier(cycle: &mut Cycle<'_>) -> Option<Decision> {
     let Some(mine) = cycle.pg.system_id.clone() else {
-        cycle.add_reason("HA-035", "the system identifier of the data directory cannot be read");
+        let why = "the system identifier of the data directory cannot be read";
+        cycle.add_reason(Rule::UnreadableSystemId, why);
         return Some(Decision::line(UNREADABLE_SYSTEM_ID));
     };
     match cycle.view.system_id() {
         Some(theirs) if theirs == mine || is_mutated(Mutation::IgnoreSystemId) => None,
         Some(theirs) => {
-            cycle.add_reason("HA-036", format!("{mine} is not {theirs}"));
+            cycle.add_reason(Rule::OtherCluster, format!("{mine} is not {theirs}"));
             let line = format!(
                 "the data directory belongs to another cluster: its system identifier is {mine}, \
                  the cluster's is {theirs}; check scope and data_dir"
@@ -301,7 +302,7 @@ async fn claim_system_identifier(cycle: &mut Cycle<'_>, mine: &str) -> Option<De
     if let ServerStatus::Standby(_) = cycle.pg.server
         && cycle.settings.standby_cluster.is_none()
     {
-        cycle.add_reason("HA-038", "a standby cannot give the cluster its identifier");
+        cycle.add_reason(Rule::NoSystemId, "a standby cannot give the cluster its identifier");
         let why = "the cluster has no system identifier yet and PostgreSQL runs here as a standby; \
                    start the agent of its primary first";
         let line = "standby of a cluster that does not exist";
@@ -315,7 +316,7 @@ async fn claim_system_identifier(cycle: &mut Cycle<'_>, mine: &str) -> Option<De
     let by = cycle.begin_write();
     match cycle.ports.dcs.write_initialize(mine, expect, by).await {
         Ok(()) => {
-            cycle.add_reason("HA-038", "gave the cluster my system identifier");
+            cycle.add_reason(Rule::NoSystemId, "gave the cluster my system identifier");
             cycle.reload_view().await;
             None
         }

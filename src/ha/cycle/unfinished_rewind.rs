@@ -11,6 +11,7 @@ use crate::upstream::{clone_source, is_promotion_pending, remote_primary};
 use hathi_dcs::State;
 use hathi_model::decision::Lock;
 use hathi_model::observation::UnfinishedRewind;
+use hathi_model::rule::Rule;
 use hathi_model::task::{ReinitReason, Task};
 use hathi_model::testing::mutation::{Mutation, is_mutated};
 use hathi_model::upstream::{SourceHistory, Upstream};
@@ -71,7 +72,7 @@ pub async fn repair(cycle: &mut Cycle<'_>) -> Option<Decision> {
     }
     let why =
         format!("a rewind to {} did not finish: no server can use my data", unfinished.source);
-    cycle.add_warning("HA-350", why);
+    cycle.add_warning(Rule::UnfinishedRewind, why);
     cycle.loop_state.recovery.is_start_pending = false;
     cycle.ports.postgres.report_demotion();
     let leader = match cycle.lock.clone() {
@@ -123,7 +124,7 @@ fn reinitialize(cycle: &mut Cycle<'_>, why: &'static str) -> Decision {
     let Some(source) = source else {
         return Decision::line("waiting for a leader to copy: pg_rewind did not finish here");
     };
-    cycle.add_reason("PG-160", format!("a new copy: {why}"));
+    cycle.add_reason(Rule::NoRewind, format!("a new copy: {why}"));
     let leader = cycle.view.leader_name().and_then(|leader| cycle.upstream(leader));
     let follow = leader.unwrap_or_else(|| source.clone());
     let task = Task::Reinitialize { source, follow, why: ReinitReason::RewindFailed };

@@ -7,6 +7,7 @@ use crate::decision::Decision;
 use hathi_dcs::{ClusterView, Role};
 use hathi_model::cluster_notes::RecordsNote;
 use hathi_model::operation::Operations;
+use hathi_model::rule::Rule;
 use hathi_model::task::{Task, TaskKind};
 use hathi_model::upgrade::{MemberFacts, UpgradeWork, next_work};
 
@@ -51,7 +52,7 @@ pub fn find_work(cycle: &mut Cycle<'_>) -> Option<UpgradeWork> {
     if let (Some(UpgradeWork::Undo(_)), Some(task)) = (&work, cycle.loop_state.task)
         && matches!(task.kind, TaskKind::Upgrade { is_cancellable: true, .. })
     {
-        cycle.add_reason("PG-833", "the upgrade has ended, so its programs are ended");
+        cycle.add_reason(Rule::UpgradeEnded, "the upgrade has ended, so its programs are ended");
         // Only the programs are cancelled: after `cancel_task` a lost lock would stop no server.
         cycle.ports.postgres.cancel();
     }
@@ -63,7 +64,7 @@ pub fn decide(cycle: &mut Cycle<'_>, work: UpgradeWork) -> Decision {
     cycle.loop_state.forget_cluster();
     cycle.ports.postgres.set_target_timeline(None);
     if cycle.pg.is_primary && !cycle.holds_lock() {
-        cycle.add_reason("PG-830", "a primary without the lock");
+        cycle.add_reason(Rule::Upgrade, "a primary without the lock");
         let task = Task::Upgrade { work: UpgradeWork::Stop, primary: false };
         return Decision::task("stopping PostgreSQL", task);
     }
@@ -81,7 +82,7 @@ pub fn decide(cycle: &mut Cycle<'_>, work: UpgradeWork) -> Decision {
         let again = cycle.now().plus(WAIT_POLL_MS);
         return if cycle.holds_lock() { line.again_at(again) } else { line };
     }
-    cycle.add_reason("PG-830", format!("the next step of the upgrade is {work:?}"));
+    cycle.add_reason(Rule::Upgrade, format!("the next step of the upgrade is {work:?}"));
     let may_run_primary = matches!(
         work,
         UpgradeWork::UpgradePrimary | UpgradeWork::StartPrimary | UpgradeWork::Undo(_)

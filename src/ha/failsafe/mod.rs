@@ -19,6 +19,7 @@ use futures::stream::StreamExt;
 use hathi_dcs::{ClusterView, Deadline, Failsafe, Lsn, MemberName, Millis};
 use hathi_model::ha_settings::HaSettings;
 use hathi_model::peers::{FailsafeReply, FailsafeRequest};
+use hathi_model::rule::Rule;
 use hathi_model::testing::mutation::{Mutation, is_mutated};
 
 use std::collections::BTreeMap;
@@ -54,7 +55,7 @@ pub async fn write_map(cycle: &mut Cycle<'_>) {
     cycle.loop_state.failsafe.unconfirmed.extend(wanted.0.clone());
     let by = cycle.dcs_deadline();
     if let Err(error) = cycle.ports.dcs.write_failsafe(&wanted, by).await {
-        cycle.add_reason("HA-066", format!("/failsafe was not written: {error}"));
+        cycle.add_reason(Rule::RecordNotWritten, format!("/failsafe was not written: {error}"));
     }
 }
 
@@ -83,7 +84,7 @@ pub async fn all_members_accept(cycle: &mut Cycle<'_>, until: Millis) -> bool {
     let members = match members_to_ask(&cycle.loop_state.failsafe, cycle.my_name()) {
         Ok(members) => members,
         Err(why) => {
-            cycle.add_reason("HA-156", why);
+            cycle.add_reason(Rule::NoFailsafeMap, why);
             return false;
         }
     };
@@ -115,7 +116,7 @@ pub async fn all_members_accept(cycle: &mut Cycle<'_>, until: Millis) -> bool {
                 accepted.insert(name, lsn);
             }
             FailsafeReply::Refused(why) => {
-                cycle.add_reason("HA-155", format!("{name} did not accept: {why}"))
+                cycle.add_reason(Rule::FailsafeRefused, format!("{name} did not accept: {why}"))
             }
         }
     }
@@ -125,10 +126,10 @@ pub async fn all_members_accept(cycle: &mut Cycle<'_>, until: Millis) -> bool {
         return false;
     }
     if !cycle.lease.extend_by_failsafe(cycle.ports, sent) {
-        cycle.add_reason("HA-154", "the lease ended while the members were asked");
+        cycle.add_reason(Rule::FailsafeAccepted, "the lease ended while the members were asked");
         return false;
     }
-    cycle.add_reason("HA-154", format!("{member_count} members accept that I go on"));
+    cycle.add_reason(Rule::FailsafeAccepted, format!("{member_count} members accept that I go on"));
     apply_reported_positions(cycle, &accepted);
     true
 }

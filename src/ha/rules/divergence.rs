@@ -1,6 +1,7 @@
 //! Divergence: whether a data directory can follow the leader, from timelines and positions.
 
 use hathi_dcs::Lsn;
+use hathi_model::rule::Rule;
 use hathi_model::upstream::{LocalEnd, SourceHistory};
 
 /// The relation of a data directory to a source that it should follow.
@@ -17,19 +18,22 @@ pub enum Divergence {
 }
 
 /// Compares the end of the local data directory with the history of the source. Also returns the
-/// number of the rule that decided.
-pub fn compare_histories(local: &LocalEnd, source: &SourceHistory) -> (Divergence, &'static str) {
+/// rule that decided.
+pub fn compare_histories(local: &LocalEnd, source: &SourceHistory) -> (Divergence, Rule) {
     if local.timeline > source.timeline {
-        return (Divergence::Diverged("my timeline is ahead of the leader's"), "PG-146");
+        return (Divergence::Diverged("my timeline is ahead of the leader's"), Rule::LaterTimeline);
     }
     if local.timeline == source.timeline {
         return match source.position {
-            Some(position) if local.lsn > position => (Divergence::Ahead, "HA-382"),
-            Some(_) | None => (Divergence::None, "PG-147"),
+            Some(position) if local.lsn > position => (Divergence::Ahead, Rule::DataKept),
+            Some(_) | None => (Divergence::None, Rule::TimelineHistory),
         };
     }
     let Some(at) = source.ends.iter().position(|end| end.timeline == local.timeline) else {
-        return (Divergence::Diverged("the leader's history does not know my timeline"), "PG-151");
+        return (
+            Divergence::Diverged("the leader's history does not know my timeline"),
+            Rule::UnknownTimeline,
+        );
     };
     // A server that was promoted before it had reached its target timeline writes an end of that timeline which lies
     // before its beginning. pg_rewind believes the earlier lines, and keeps rows that the source never had.
@@ -38,31 +42,36 @@ pub fn compare_histories(local: &LocalEnd, source: &SourceHistory) -> (Divergenc
     match compare_with_switch(local, switch_lsn) {
         (Divergence::Diverged(_), _) if !switches(at.saturating_sub(1)).is_sorted() => (
             Divergence::OtherHistory("the positions in the leader's history do not increase"),
-            "HA-383",
+            Rule::DisorderedHistory,
         ),
         verdict => verdict,
     }
 }
 
 /// Compares the local end with the position at which the source left the local timeline.
-fn compare_with_switch(local: &LocalEnd, switch_lsn: Lsn) -> (Divergence, &'static str) {
+fn compare_with_switch(local: &LocalEnd, switch_lsn: Lsn) -> (Divergence, Rule) {
     if !local.was_primary {
         return if local.lsn > switch_lsn {
             (
                 Divergence::Diverged("I replayed past the point where the timelines diverge"),
-                "PG-148",
+                Rule::StandbyAtSwitch,
             )
         } else {
-            (Divergence::None, "PG-148")
+            (Divergence::None, Rule::StandbyAtSwitch)
         };
     }
     if local.lsn >= switch_lsn {
-        return (Divergence::Diverged("my checkpoint is after the timeline switch"), "PG-149");
+        return (
+            Divergence::Diverged("my checkpoint is after the timeline switch"),
+            Rule::CheckpointAfterSwitch,
+        );
     }
     match local.checkpoint_end {
-        Some(end) if end == switch_lsn => (Divergence::None, "PG-150"),
-        Some(_) => (Divergence::Diverged("I wrote WAL after the timeline switch"), "PG-150"),
-        None => (Divergence::Diverged("the end of my WAL cannot be read"), "PG-152"),
+        Some(end) if end == switch_lsn => (Divergence::None, Rule::PrimaryAtSwitch),
+        Some(_) => {
+            (Divergence::Diverged("I wrote WAL after the timeline switch"), Rule::PrimaryAtSwitch)
+        }
+        None => (Divergence::Diverged("the end of my WAL cannot be read"), Rule::UnreadableWalEnd),
     }
 }
 
@@ -108,15 +117,20 @@ mod tests {
             ..standby(timeline, lsn)
         };
         for (name, local, needed, rule) in [
-            ("ahead", standby(4, 1), true, "PG-146"),
-            ("equal", standby(3, 999), false, "PG-147"),
-            ("standby before the switch", standby(2, 200), false, "PG-148"),
-            ("standby past the switch", standby(2, 201), true, "PG-148"),
-            ("primary past the switch", primary(2, 200, Some(300)), true, "PG-149"),
-            ("primary, clean", primary(2, 150, Some(200)), false, "PG-150"),
-            ("primary, wrote more", primary(2, 150, Some(260)), true, "PG-150"),
-            ("primary, unreadable", primary(2, 150, None), true, "PG-152"),
-            ("first timeline", standby(1, 100), false, "PG-148"),
+            ("ahead", standby(4, 1), true, Rule::LaterTimeline),
+            ("equal", standby(3, 999), false, Rule::TimelineHistory),
+            ("standby before the switch", standby(2, 200), false, Rule::StandbyAtSwitch),
+            ("standby past the switch", standby(2, 201), true, Rule::StandbyAtSwitch),
+            (
+                "primary past the switch",
+                primary(2, 200, Some(300)),
+                true,
+                Rule::CheckpointAfterSwitch,
+            ),
+            ("primary, clean", primary(2, 150, Some(200)), false, Rule::PrimaryAtSwitch),
+            ("primary, wrote more", primary(2, 150, Some(260)), true, Rule::PrimaryAtSwitch),
+            ("primary, unreadable", primary(2, 150, None), true, Rule::UnreadableWalEnd),
+            ("first timeline", standby(1, 100), false, Rule::StandbyAtSwitch),
         ] {
             let (answer, said) = compare_histories(&local, &source);
             assert_eq!((answer != Divergence::None, said), (needed, rule), "{name}");
@@ -135,6 +149,6 @@ mod tests {
             );
         }
         let unknown = SourceHistory { ends: vec![], ..source };
-        assert_eq!(compare_histories(&standby(2, 1), &unknown).1, "PG-151");
+        assert_eq!(compare_histories(&standby(2, 1), &unknown).1, Rule::UnknownTimeline);
     }
 }

@@ -1,6 +1,7 @@
 //! Eligibility: whether this member may lead, judged by the other members' answers. Pure functions.
 
 use crate::rules::backlog;
+use crate::rules::election_refusal::ElectionRefusal;
 use crate::rules::election_votes::{SyncConstraint, do_votes_decide};
 use crate::rules::sites::SitePreference;
 use hathi_dcs::{ClusterView, Lsn, Member, MemberName, Timeline, Unfit};
@@ -57,121 +58,22 @@ impl RaceCriteria {
     }
 }
 
-/// A reason why this member may not lead.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Ineligible {
-    /// More WAL is missing than `maximum_lag_on_failover` allows.
-    Lags { behind: u64 },
-    /// Its timeline is older than the cluster's.
-    OldTimeline { mine: Timeline, cluster: Timeline },
-    /// Another member still runs as a primary.
-    PrimaryAlive(MemberName),
-    /// Another member has more WAL.
-    Behind { peer: MemberName, lsn: Lsn },
-    /// Another member is on a newer timeline.
-    NewerTimeline { peer: MemberName, mine: Timeline, theirs: Timeline },
-    /// Another member has the same position and is fit to take over, and this one is not.
-    LessFit(MemberName),
-    /// Another member has the same position and a higher priority.
-    LowerPriority(MemberName),
-    /// Another member has the same position, and its site goes first.
-    OtherSite { peer: MemberName, site: String },
-    /// Another member is equal in all that, and has replayed this many bytes more.
-    LessReplayed { peer: MemberName, bytes: u64 },
-    /// Another member is as good a choice, and a rolling update has replaced it already.
-    NotUpdated(MemberName),
-    /// A member of `/sync` can lead, and this one is none.
-    NotSynchronous(MemberName),
-}
-
-impl Ineligible {
-    /// True if the reason is only that another member is the better choice.
-    pub fn is_preference(&self) -> bool {
-        match self {
-            Self::Behind { .. }
-            | Self::LessFit(_)
-            | Self::LowerPriority(_)
-            | Self::OtherSite { .. }
-            | Self::LessReplayed { .. }
-            | Self::NotUpdated(_)
-            | Self::NotSynchronous(_) => true,
-            Self::Lags { .. }
-            | Self::OldTimeline { .. }
-            | Self::PrimaryAlive(_)
-            | Self::NewerTimeline { .. } => false,
-        }
-    }
-
-    /// The rule that excludes the member.
-    pub fn rule(&self) -> &'static str {
-        match self {
-            Self::NewerTimeline { .. } => "HA-322",
-            Self::LessFit(_) => "HA-972",
-            Self::OtherSite { .. } => "HA-404",
-            Self::LessReplayed { .. } => "HA-848",
-            Self::NotUpdated(_) => "HA-474",
-            Self::NotSynchronous(_) => "HA-094",
-            Self::Lags { .. }
-            | Self::OldTimeline { .. }
-            | Self::PrimaryAlive(_)
-            | Self::Behind { .. }
-            | Self::LowerPriority(_) => "HA-095",
-        }
-    }
-}
-
-impl std::fmt::Display for Ineligible {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            Self::Lags { behind } => {
-                write!(f, "my WAL is {behind} bytes behind the leader's last known position")
-            }
-            Self::OldTimeline { mine, cluster } => {
-                write!(f, "my timeline {mine} is behind the cluster's {cluster}")
-            }
-            Self::PrimaryAlive(peer) => write!(f, "{peer} is still running as a primary"),
-            Self::NewerTimeline { peer, mine, theirs } => {
-                write!(f, "{peer} is on timeline {theirs}, I am on {mine}")
-            }
-            Self::Behind { peer, lsn } => write!(f, "{peer} is ahead of me at {lsn}"),
-            Self::LessFit(peer) => {
-                write!(f, "{peer} has the same position and is fit to take over, and I am not")
-            }
-            Self::OtherSite { peer, site } => {
-                write!(f, "{peer} has the same position, and its site {site:.64} goes first")
-            }
-            Self::LessReplayed { peer, bytes } => {
-                write!(f, "{peer} has the same position, and has replayed {bytes} bytes more")
-            }
-            Self::NotUpdated(peer) => {
-                write!(f, "{peer} has the same position, and is already updated")
-            }
-            Self::NotSynchronous(peer) => {
-                write!(f, "I am not among the synchronous members, and {peer} is")
-            }
-            Self::LowerPriority(peer) => {
-                write!(f, "{peer} has the same position and a higher failover priority")
-            }
-        }
-    }
-}
-
 /// Checks this member's own position and timeline, before the others are asked.
-pub fn check_self(me: &LocalCandidate, criteria: &RaceCriteria) -> Result<(), Ineligible> {
+pub fn check_self(me: &LocalCandidate, criteria: &RaceCriteria) -> Result<(), ElectionRefusal> {
     if let Some((leader_lsn, maximum_lag)) = criteria.leader_lsn_and_lag {
         let behind = leader_lsn.0.saturating_sub(me.lsn.0);
         if behind > maximum_lag && !is_mutated(Mutation::LagIsIgnored) {
-            return Err(Ineligible::Lags { behind });
+            return Err(ElectionRefusal::Lags { behind });
         }
     }
     if let Some(cluster) = criteria.cluster_timeline.filter(|cluster| me.timeline < *cluster) {
-        return Err(Ineligible::OldTimeline { mine: me.timeline, cluster });
+        return Err(ElectionRefusal::OldTimeline { mine: me.timeline, cluster });
     }
     Ok(())
 }
 
 /// Checks only that this server is no primary.
-pub fn check_not_primary(peer: &MemberName, probe: &Probe) -> Result<(), Ineligible> {
+pub fn check_not_primary(peer: &MemberName, probe: &Probe) -> Result<(), ElectionRefusal> {
     probe.running().map_or(Ok(()), |answer| check_in_recovery(peer, answer))
 }
 
@@ -182,11 +84,11 @@ pub fn check_no_newer_leader(
     mine: Timeline,
     peer: &MemberName,
     probe: &Probe,
-) -> Result<(), Ineligible> {
+) -> Result<(), ElectionRefusal> {
     check_not_primary(peer, probe)?;
     let answer = probe.status().filter(|answer| !answer.is_diverged);
     match answer.and_then(|answer| answer.timeline).filter(|theirs| *theirs > mine) {
-        Some(theirs) => Err(Ineligible::NewerTimeline { peer: peer.clone(), mine, theirs }),
+        Some(theirs) => Err(ElectionRefusal::NewerTimeline { peer: peer.clone(), mine, theirs }),
         None => Ok(()),
     }
 }
@@ -197,7 +99,7 @@ pub fn check_peer(
     criteria: &RaceCriteria,
     peer: &MemberName,
     probe: &Probe,
-) -> Result<(), Ineligible> {
+) -> Result<(), ElectionRefusal> {
     // The other member lags too far to win itself. If it excluded others, no member could win.
     let lags = |answer: &PeerStatus| {
         criteria
@@ -224,7 +126,7 @@ pub fn check_peer(
         return Ok(());
     }
     if answer.lsn > me.lsn {
-        return Err(Ineligible::Behind { peer: peer.clone(), lsn: answer.lsn });
+        return Err(ElectionRefusal::Behind { peer: peer.clone(), lsn: answer.lsn });
     }
     check_preference(me, criteria, peer, answer)
 }
@@ -235,7 +137,7 @@ fn check_preference(
     criteria: &RaceCriteria,
     peer: &MemberName,
     answer: &PeerStatus,
-) -> Result<(), Ineligible> {
+) -> Result<(), ElectionRefusal> {
     let former_leader = criteria.former_leader.as_ref() == Some(peer)
         || criteria
             .constraint
@@ -249,26 +151,26 @@ fn check_preference(
     // Only a site that an operator has asked for counts more.
     if theirs == mine || !criteria.sites.is_requested() {
         match (me.comes_last, answer.fitness.to_take_over().is_err()) {
-            (true, false) => return Err(Ineligible::LessFit(peer.clone())),
+            (true, false) => return Err(ElectionRefusal::LessFit(peer.clone())),
             (false, true) => return Ok(()),
             (true, true) | (false, false) => {}
         }
     }
     if theirs > mine {
         let site = answer.site.clone().unwrap_or_default();
-        return Err(Ineligible::OtherSite { peer: peer.clone(), site });
+        return Err(ElectionRefusal::OtherSite { peer: peer.clone(), site });
     }
     if theirs == mine && answer.failover_priority > me.failover_priority {
-        return Err(Ineligible::LowerPriority(peer.clone()));
+        return Err(ElectionRefusal::LowerPriority(peer.clone()));
     }
     let is_equal = theirs == mine && answer.failover_priority == me.failover_priority;
     if is_equal && let Some(bytes) = backlog::behind(me.replayed, answer.replayed) {
-        return Err(Ineligible::LessReplayed { peer: peer.clone(), bytes });
+        return Err(ElectionRefusal::LessReplayed { peer: peer.clone(), bytes });
     }
     // Such a peer gives way to this member.
     let has_replayed_less = backlog::behind(answer.replayed, me.replayed).is_some();
     if is_equal && !has_replayed_less && criteria.updated_members.contains(peer) {
-        return Err(Ineligible::NotUpdated(peer.clone()));
+        return Err(ElectionRefusal::NotUpdated(peer.clone()));
     }
     Ok(())
 }
@@ -280,11 +182,11 @@ pub fn check_last_resort(
     criteria: &RaceCriteria,
     peer: &MemberName,
     probe: &Probe,
-) -> Result<(), Ineligible> {
+) -> Result<(), ElectionRefusal> {
     let gives_way = criteria.constraint.as_ref().is_some_and(|it| it.is_last_resort(me))
         && can_take_over(probe, Lsn(0), u64::MAX, criteria.cluster_timeline).is_ok()
         && view.member(peer).is_none_or(|member| member.data.fitness().to_confirm().is_ok());
-    if gives_way { Err(Ineligible::NotSynchronous(peer.clone())) } else { Ok(()) }
+    if gives_way { Err(ElectionRefusal::NotSynchronous(peer.clone())) } else { Ok(()) }
 }
 
 /// Returns the members that a rolling update has replaced, if it has yet to replace `me`. That is concluded if `me` has
@@ -306,8 +208,8 @@ pub fn find_updated_members(
 
 /// A running primary excludes every other member, even if it may never be promoted: its clients are writing. Patroni
 /// ignores such a member.
-fn check_in_recovery(peer: &MemberName, answer: &PeerStatus) -> Result<(), Ineligible> {
-    if answer.in_recovery { Ok(()) } else { Err(Ineligible::PrimaryAlive(peer.clone())) }
+fn check_in_recovery(peer: &MemberName, answer: &PeerStatus) -> Result<(), ElectionRefusal> {
+    if answer.in_recovery { Ok(()) } else { Err(ElectionRefusal::PrimaryAlive(peer.clone())) }
 }
 
 /// Checks whether a member can take over from this one, according to its answer.
@@ -422,10 +324,13 @@ mod tests {
             ..default_criteria()
         };
         assert_eq!(check_self(&me(100), &lag(200, 100)), Ok(()));
-        assert_eq!(check_self(&me(100), &lag(201, 100)), Err(Ineligible::Lags { behind: 101 }));
+        assert_eq!(
+            check_self(&me(100), &lag(201, 100)),
+            Err(ElectionRefusal::Lags { behind: 101 })
+        );
         assert_eq!(check_self(&me(300), &lag(200, 0)), Ok(()));
         let timeline = RaceCriteria { cluster_timeline: Some(Timeline(2)), ..default_criteria() };
-        assert!(matches!(check_self(&me(1), &timeline), Err(Ineligible::OldTimeline { .. })));
+        assert!(matches!(check_self(&me(1), &timeline), Err(ElectionRefusal::OldTimeline { .. })));
     }
 
     /// Proves INV-14.
@@ -435,7 +340,7 @@ mod tests {
         let old = MemberName::from("old");
         let judge =
             |who: &MemberName, probe: Probe| check_peer(&me(100), &default_criteria(), who, &probe);
-        let table: Vec<(&str, &MemberName, Probe, Result<(), Ineligible>)> = vec![
+        let table: Vec<(&str, &MemberName, Probe, Result<(), ElectionRefusal>)> = vec![
             ("unreachable", &peer, Probe::Unreachable("x".into()), Ok(())),
             ("behind me", &peer, Probe::Answered(answer(99)), Ok(())),
             ("equal", &peer, Probe::Answered(answer(100)), Ok(())),
@@ -443,7 +348,7 @@ mod tests {
                 "ahead",
                 &peer,
                 Probe::Answered(answer(101)),
-                Err(Ineligible::Behind { peer: peer.clone(), lsn: Lsn(101) }),
+                Err(ElectionRefusal::Behind { peer: peer.clone(), lsn: Lsn(101) }),
             ),
             (
                 "ahead but never promoted",
@@ -455,7 +360,7 @@ mod tests {
                 "primary",
                 &peer,
                 Probe::Answered(PeerStatus { in_recovery: false, ..answer(1) }),
-                Err(Ineligible::PrimaryAlive(peer.clone())),
+                Err(ElectionRefusal::PrimaryAlive(peer.clone())),
             ),
             (
                 "primary that may not be promoted",
@@ -465,13 +370,13 @@ mod tests {
                     fitness: Unfit::Nofailover.into(),
                     ..answer(1)
                 }),
-                Err(Ineligible::PrimaryAlive(peer.clone())),
+                Err(ElectionRefusal::PrimaryAlive(peer.clone())),
             ),
             (
                 "equal with higher priority",
                 &peer,
                 Probe::Answered(PeerStatus { failover_priority: 2, ..answer(100) }),
-                Err(Ineligible::LowerPriority(peer.clone())),
+                Err(ElectionRefusal::LowerPriority(peer.clone())),
             ),
             (
                 "the former leader with higher priority",
@@ -503,9 +408,9 @@ mod tests {
             ..answer(lsn)
         };
         let (mine, theirs) = (Timeline(2), Timeline(3));
-        let newer = Ineligible::NewerTimeline { peer: peer.clone(), mine, theirs };
-        let behind = Ineligible::Behind { peer: peer.clone(), lsn: Lsn(900) };
-        let table: Vec<(&str, PeerStatus, Result<(), Ineligible>)> = vec![
+        let newer = ElectionRefusal::NewerTimeline { peer: peer.clone(), mine, theirs };
+        let behind = ElectionRefusal::Behind { peer: peer.clone(), lsn: Lsn(900) };
+        let table: Vec<(&str, PeerStatus, Result<(), ElectionRefusal>)> = vec![
             ("older and longer", on(1, 900), Ok(())),
             (
                 "older and of higher priority",
@@ -541,7 +446,7 @@ mod tests {
             let criteria = RaceCriteria { leader_lsn_and_lag: limit, ..default_criteria() };
             check_peer(&me, &criteria, &peer, &probe)
         };
-        let newer = Err(Ineligible::NewerTimeline {
+        let newer = Err(ElectionRefusal::NewerTimeline {
             peer: peer.clone(),
             mine: Timeline(2),
             theirs: Timeline(4),
@@ -553,7 +458,11 @@ mod tests {
         let criteria =
             RaceCriteria { leader_lsn_and_lag: Some((Lsn(10_000), 1_000)), ..default_criteria() };
         let alive = check_peer(&me, &criteria, &peer, &Probe::Answered(primary));
-        assert_eq!(alive, Err(Ineligible::PrimaryAlive(peer)), "a primary does, whatever it lacks");
+        assert_eq!(
+            alive,
+            Err(ElectionRefusal::PrimaryAlive(peer)),
+            "a primary does, whatever it lacks"
+        );
     }
 
     /// Of two members at one moment, one at most gives way.

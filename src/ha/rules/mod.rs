@@ -7,6 +7,7 @@ pub mod backlog;
 pub mod cascade;
 pub mod config_source;
 pub mod divergence;
+pub mod election_refusal;
 pub mod election_votes;
 pub mod eligibility;
 pub mod failback;

@@ -3,6 +3,7 @@
 //! A timeline that is higher than that of `/history` proves nothing, because a standby that was promoted by mistake has one,
 //! too. So each member notes which timeline the DCS has once shown as the cluster's, and compares the DCS with that.
 
+use crate::rules::election_refusal::ElectionRefusal;
 use crate::rules::timeline_history;
 use hathi_dcs::{
     ClusterView, HistoryEntry, Lsn, Member, MemberName, SyncState, Timeline, Version, timestamp,
@@ -150,15 +151,15 @@ pub fn check_candidate(
     me: Candidate,
     note: &RecordsNote,
     answers: &[(MemberName, Probe)],
-) -> Result<(), String> {
+) -> Result<(), ElectionRefusal> {
     let is_synchronous = me.is_synchronous || note.sync.is_some();
     if is_synchronous && Some(me.timeline) > note.timeline {
-        return Err(format!("no leader is known to have begun my timeline {}", me.timeline));
+        return Err(ElectionRefusal::UnledTimeline(me.timeline));
     }
     let mut silent = Vec::new();
     for (peer, probe) in answers {
         if probe.running().is_ok_and(|status| !status.in_recovery) {
-            return Err(format!("{peer} is still running as a primary"));
+            return Err(ElectionRefusal::PrimaryAlive(peer.clone()));
         }
         let Some(status @ &PeerStatus { timeline: Some(timeline), .. }) = probe.status() else {
             silent.push(peer);
@@ -171,23 +172,23 @@ pub fn check_candidate(
         let (theirs, mine) = ((timeline, status.lsn), (me.timeline, me.lsn));
         let may_be_passed = !is_synchronous && status.abstains() && timeline == me.timeline;
         if theirs > mine && !may_be_passed {
-            return Err(format!("{peer} has timeline {timeline} up to {}", status.lsn));
+            let (peer, lsn) = (peer.clone(), status.lsn);
+            return Err(ElectionRefusal::FurtherPeer { peer, timeline, lsn });
         }
         let may_win = probe.running().is_ok() && !status.abstains() && !note.was_leader;
         if theirs == mine && may_win && status.failover_priority > me.failover_priority {
-            return Err(format!("{peer} has the same position and a higher failover priority"));
+            return Err(ElectionRefusal::LowerPriority(peer.clone()));
         }
         // An ineligible peer has lost WAL, so its position says nothing about what it has confirmed.
         silent.extend(is_ineligible.then_some(peer));
     }
-    let Some(first) = silent.first() else { return Ok(()) };
+    let Some(&first) = silent.first() else { return Ok(()) };
     let tolerated = usize::from(!is_synchronous || me.is_strict);
     if Some(me.timeline) < note.timeline || !note.was_leader && silent.len() > tolerated {
-        let names: Vec<&str> = silent.iter().map(|name| name.as_str()).collect();
-        return Err(format!("no answer from {}, where the last commits may be", names.join(", ")));
+        return Err(ElectionRefusal::SilentPeers(silent.into_iter().cloned().collect()));
     }
     if me.is_early {
-        return Err(format!("{first} does not answer, and may be a primary until its lease ends"));
+        return Err(ElectionRefusal::MayBePrimary(first.clone()));
     }
     Ok(())
 }

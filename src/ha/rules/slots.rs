@@ -11,6 +11,7 @@ use hathi_model::archive::limit_slot_position;
 use hathi_model::decision::Reason;
 use hathi_model::ha_settings::HaSettings;
 use hathi_model::observation::{Observation, ServerStatus, StandbyStatus};
+use hathi_model::rule::Rule;
 use hathi_model::settings::{ClusterType, PermanentSlot, PermanentSlotKind};
 use hathi_model::slot_conditions::SlotCondition;
 use hathi_model::slots::{Slot, SlotOrigin, SlotOrigins, SlotPlan, WantedLogicalSlot};
@@ -259,7 +260,8 @@ pub fn plan(
             if is_due {
                 unwanted.push(slot.name.clone());
             } else if let Some(ttl) = settings.unknown_slots_ttl {
-                plan.remarks.push(Reason::warning("PG-456", unknown_slots::remark(ttl, slot)));
+                plan.remarks
+                    .push(Reason::warning(Rule::UnknownSlot, unknown_slots::remark(ttl, slot)));
             }
         }
     } else if settings.pause {
@@ -294,7 +296,7 @@ pub fn plan(
             "consumers of failover slots wait for {name}, a slot that no standby uses: the configured \
              synchronized_standby_slots names it; without that setting the agent keeps the list itself"
         );
-        plan.remarks.push(Reason::warning("PG-571", why));
+        plan.remarks.push(Reason::warning(Rule::MissingSynchronizedSlot, why));
     }
     plan
 }
@@ -445,7 +447,7 @@ fn plan_permanent_slots(
             let why = format!(
                 "the leader's slot {name} has no copy here, because a consumer of this standby has a slot of that name"
             );
-            plan.remarks.push(Reason::warning("PG-271", why));
+            plan.remarks.push(Reason::warning(Rule::SlotConflict, why));
             continue;
         }
         match &slot.kind {
@@ -457,7 +459,7 @@ fn plan_permanent_slots(
                 if plan.slots.physical.contains_key(name) && !is_usable =>
             {
                 let why = format!("the slot {name} is a member's, and not logical");
-                plan.remarks.push(Reason::warning("PG-271", why));
+                plan.remarks.push(Reason::warning(Rule::SlotConflict, why));
             }
             PermanentSlotKind::Logical { database, plugin, failover } => {
                 let standby = match &pg.server {
@@ -577,7 +579,7 @@ fn delay_partial_copy(
     {
         plan.to_copy.clear();
         let why = format!("the copy of logical slots waits for {count} more that the leader lacks");
-        plan.remarks.push(Reason::new("PG-996", why));
+        plan.remarks.push(Reason::new(Rule::AwaitsLeadersSlots, why));
     }
 }
 
@@ -594,7 +596,7 @@ fn delay_repeated_copies(state: &SlotState, now: Millis, plan: &mut PlannedSlots
                 "the slot {name} was copied from the leader and is unusable again ({times} times): not copied \
                  before {seconds} s have passed"
             );
-            remarks.push(Reason::new("PG-273", why));
+            remarks.push(Reason::new(Rule::UnusableSlotCopy, why));
         }
         remaining_ms == 0
     });

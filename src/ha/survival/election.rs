@@ -1,15 +1,16 @@
-//! An election among the standbys that are left, by the rules that `cycle/election.rs` applies to real answers.
+//! An election among the standbys that are left, by the rules that `cycle/election` applies to real answers.
 //!
 //! The records do not show which of the level standbys would be ahead, so each one is judged as if it were. That finds
 //! every possible winner. One of them does win in any order, because a standby that may not lead either excludes no
 //! other one, or sends it the WAL that it lacks. `check_none_obstructs` has the exception.
 
+use crate::rules::election_refusal::{ElectionRefusal, Subject};
 use crate::rules::election_votes::Proof;
-use crate::rules::eligibility::{self, Ineligible, LocalCandidate, RaceCriteria};
+use crate::rules::eligibility::{self, LocalCandidate, RaceCriteria};
 use crate::rules::sync::is_same_name;
 use crate::survival::cluster::{Cluster, Standby};
 use crate::survival::outcome::{Cause, enumerate};
-use hathi_dcs::{Lsn, MemberName, Timeline};
+use hathi_dcs::{Lsn, MemberName, Timeline, Unfit};
 
 /// Returns the standbys of which one is elected; never none.
 pub fn find_candidates<'s, 'a>(
@@ -20,7 +21,7 @@ pub fn find_candidates<'s, 'a>(
     for &standby in survivors {
         match judge(cluster, standby, survivors) {
             Ok(()) => candidates.push(standby),
-            Err(why) => refused.push((standby, why)),
+            Err(why) => refused.push((standby, why.describe(Subject::It))),
         }
     }
     if candidates.is_empty() {
@@ -35,20 +36,17 @@ pub fn find_candidates<'s, 'a>(
 }
 
 /// Checks whether this standby can win.
-///
-/// # Errors
-/// A clause that says why not.
 pub fn judge(
     cluster: &Cluster<'_>,
     standby: &Standby<'_>,
     survivors: &[&Standby<'_>],
-) -> Result<(), String> {
-    standby.status.fitness.to_lead().map_err(|why| format!("it {}", why.describe()))?;
+) -> Result<(), ElectionRefusal> {
+    standby.status.fitness.to_lead().map_err(unfit)?;
     if let Some(what) = &standby.status.ineligible {
-        return Err(format!("it waits for {what:.100}"));
+        return Err(ElectionRefusal::WaitsFor(what.clone()));
     }
     if standby.is_outside_map {
-        return Err("it is not in /failsafe".to_owned());
+        return Err(ElectionRefusal::OutsideFailsafe);
     }
     let lead = u64::from(standby.status.lsn == cluster.level);
     let me = as_candidate(cluster, standby, Lsn(standby.status.lsn.0.saturating_add(lead)));
@@ -56,18 +54,16 @@ pub fn judge(
     let leader_lsn_and_lag =
         cluster.criteria.leader_lsn_and_lag.filter(|_| !cluster.criteria.do_votes_decide);
     let criteria = RaceCriteria { leader_lsn_and_lag, ..cluster.criteria.clone() };
-    eligibility::check_self(&me, &criteria).map_err(describe)?;
+    eligibility::check_self(&me, &criteria)?;
     let peers = || survivors.iter().filter(|peer| peer.name != name);
     let answering = || peers().filter(|peer| standby.reaches(peer));
     for peer in answering() {
-        let checked = if may_win(peer) {
-            eligibility::check_peer(&me, &criteria, peer.name, &peer.probe).and_then(|()| {
-                eligibility::check_last_resort(name, view, &criteria, peer.name, &peer.probe)
-            })
+        if may_win(peer) {
+            eligibility::check_peer(&me, &criteria, peer.name, &peer.probe)?;
+            eligibility::check_last_resort(name, view, &criteria, peer.name, &peer.probe)?;
         } else {
-            eligibility::check_no_newer_leader(me.timeline, peer.name, &peer.probe)
-        };
-        checked.map_err(describe)?;
+            eligibility::check_no_newer_leader(me.timeline, peer.name, &peer.probe)?;
+        }
     }
     let Some(constraint) = &criteria.constraint else { return Ok(()) };
     let mut count = constraint.count(name, &me, view);
@@ -76,17 +72,22 @@ pub fn judge(
     }
     match constraint.verdict(&count) {
         Ok(Proof::Voters) => Ok(()),
-        Ok(Proof::Leader) => eligibility::check_self(&me, &cluster.criteria).map_err(describe),
+        Ok(Proof::Leader) => eligibility::check_self(&me, &cluster.criteria),
         Err(votes) => {
             let silent = peers().filter(|peer| peer.is_named && !standby.reaches(peer));
             let silent: Vec<MemberName> = silent.map(|peer| peer.name.clone()).collect();
             if silent.is_empty() {
-                Err(format!("it has {votes}"))
+                Err(ElectionRefusal::TooFewVotes(votes))
             } else {
-                Err(format!("it cannot reach {}, and has {votes}", enumerate(&silent, "and")))
+                Err(ElectionRefusal::UnreachedVoters { peers: enumerate(&silent, "and"), votes })
             }
         }
     }
+}
+
+/// Returns the refusal for a reason that a record shows.
+pub fn unfit(reason: Unfit) -> ElectionRefusal {
+    ElectionRefusal::Unfit { reason, evidence: None }
 }
 
 /// True if the position of this standby counts for the others.
@@ -151,29 +152,4 @@ fn find_missing_votes(cluster: &Cluster<'_>, survivors: &[&Standby<'_>]) -> Opti
         voters: record.voters.clone(),
         down: record.voters.iter().filter(is_down).cloned().collect(),
     })
-}
-
-/// Says of another member what [`Ineligible`] says of this one.
-fn describe(why: Ineligible) -> String {
-    match why {
-        Ineligible::Lags { behind } => {
-            format!("it lags by {behind} bytes, which is more than maximum_lag_on_failover")
-        }
-        Ineligible::OldTimeline { mine, cluster } => {
-            format!("its timeline {mine} is behind the cluster's {cluster}")
-        }
-        Ineligible::Behind { peer, .. } => format!("{peer} is ahead of it"),
-        Ineligible::NewerTimeline { peer, mine, theirs } => {
-            format!("it is on timeline {mine}, and {peer} on {theirs}")
-        }
-        Ineligible::NotSynchronous(peer) => {
-            format!("it is not among the synchronous members, and {peer} is")
-        }
-        Ineligible::PrimaryAlive(_)
-        | Ineligible::LessFit(_)
-        | Ineligible::LowerPriority(_)
-        | Ineligible::OtherSite { .. }
-        | Ineligible::LessReplayed { .. }
-        | Ineligible::NotUpdated(_) => why.to_string(),
-    }
 }

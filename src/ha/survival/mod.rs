@@ -17,6 +17,7 @@ mod tests;
 pub use advice::state_loss;
 pub use outcome::{Cause, Forecast, Limit, Survival};
 
+use crate::rules::election_refusal::Subject;
 use cluster::{Cluster, nodes, store_voters};
 use hathi_dcs::{ClusterView, MemberName};
 use std::collections::{BTreeMap, VecDeque};
@@ -85,8 +86,10 @@ pub fn can_take_over(view: &ClusterView, member: &MemberName) -> Result<(), Stri
     let lost = Vec::from_iter(cluster.leader.map(|leader| leader.name.clone()));
     let describe = |cause: Cause| cause.describe(!lost.is_empty());
     cluster.check_election_is_held(&lost).map_err(describe)?;
-    standby.status.fitness.to_take_over().map_err(|why| format!("it {}", why.describe()))?;
-    election::judge(&cluster, standby, &cluster.survivors(&lost))
+    let is_fit = standby.status.fitness.to_take_over().map_err(election::unfit);
+    is_fit
+        .and_then(|()| election::judge(&cluster, standby, &cluster.survivors(&lost)))
+        .map_err(|why| why.describe(Subject::It))
 }
 
 /// Tries the losses in the order of their size. Returns the first that is not survived, and the size of the first whose

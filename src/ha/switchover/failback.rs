@@ -5,6 +5,7 @@ use crate::rules::failback;
 use crate::switchover::{failover_slots, request};
 use hathi_dcs::{Expect, Failover, Member, MemberName};
 use hathi_model::backup::Backups;
+use hathi_model::rule::Rule;
 
 /// Watches the preferred members, and writes the request when it is due. For a primary that has nothing else to do.
 pub async fn run(cycle: &mut Cycle<'_>) {
@@ -45,40 +46,47 @@ fn find_obstacle(cycle: &Cycle<'_>) -> Option<&'static str> {
 }
 
 /// Returns the rule and the reason by which this cycle does not count for the member.
-async fn find_refusal(cycle: &mut Cycle<'_>, member: &Member) -> Option<(&'static str, String)> {
+async fn find_refusal(cycle: &mut Cycle<'_>, member: &Member) -> Option<(Rule, String)> {
     if let Some(why) = find_obstacle(cycle) {
-        return Some(("HA-922", format!("not while {why}")));
+        return Some((Rule::FailbackObstacle, format!("not while {why}")));
     }
     let (name, end, senders) = (&member.name, cycle.my_lsn(), &cycle.pg.replication.senders);
     if let Some(why) = failback::find_defect(&cycle.settings, member, senders, end) {
-        return Some(("HA-921", format!("not while it {why}")));
+        return Some((Rule::FailbackUnhealthy, format!("not while it {why}")));
     }
     let search = request::check_candidate(cycle, name).await;
     if search.candidate.is_none() {
-        return Some(("HA-921", format!("not while it cannot take over ({})", search.reasons())));
+        return Some((
+            Rule::FailbackUnhealthy,
+            format!("not while it cannot take over ({})", search.reasons()),
+        ));
     }
     // An operator's switchover may give up a failover slot. An automatic switchover must not.
     let slots = failover_slots::wanted_slots(cycle);
     let lacks = failover_slots::missing_slots(cycle, name, &slots.all).await.join(", ");
-    (!lacks.is_empty()).then(|| ("HA-921", format!("not while it lacks the slots {lacks}")))
+    (!lacks.is_empty())
+        .then(|| (Rule::FailbackUnhealthy, format!("not while it lacks the slots {lacks}")))
 }
 
 /// Writes the request if the member has been healthy for long enough. Returns the rule and the reason for the operator.
-async fn request_if_due(cycle: &mut Cycle<'_>, name: &MemberName) -> (&'static str, String) {
+async fn request_if_due(cycle: &mut Cycle<'_>, name: &MemberName) -> (Rule, String) {
     let (now, wall) = (cycle.now(), cycle.ports.clock.wall());
     let state = &mut cycle.loop_state.switchover.failback;
     let since = state.confirm(name, now);
     let Some(required_ms) = state.required_ms(&cycle.settings, &cycle.view.history, wall) else {
-        return ("HA-924", "not now, because the leader has changed too often within a day".into());
+        return (
+            Rule::FailbackLimit,
+            "not now, because the leader has changed too often within a day".into(),
+        );
     };
     let (due, seconds) = (since.plus(required_ms), required_ms / 1000);
     if now < due {
         cycle.wake_at(due);
-        return ("HA-920", format!("due when it has been healthy for {seconds} s"));
+        return (Rule::FailbackNotDue, format!("due when it has been healthy for {seconds} s"));
     }
     // The time goes on, or frequent backups would prevent every failback.
     if Backups::of(&cycle.view).running_backup().is_some() {
-        return ("HA-922", "not while a backup runs".into());
+        return (Rule::FailbackObstacle, "not while a backup runs".into());
     }
     cycle.loop_state.switchover.failback.on_request(name);
     let (leader, candidate) = (Some(cycle.my_name().clone()), Some(name.clone()));
@@ -94,5 +102,5 @@ async fn request_if_due(cycle: &mut Cycle<'_>, name: &MemberName) -> (&'static s
         }
         Err(error) => format!("/failover was not written: {error}"),
     };
-    ("HA-923", why)
+    (Rule::FailbackRequested, why)
 }

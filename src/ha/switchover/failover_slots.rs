@@ -13,6 +13,7 @@ use crate::rules::{lasting_slots, slot_loss};
 use crate::switchover::{preparation, request};
 use hathi_dcs::{ClusterView, Deadline, Failover, MemberName};
 use hathi_model::ports::Ports;
+use hathi_model::rule::Rule;
 use hathi_model::upstream::Upstream;
 
 /// Longest delay of a switchover for the sake of its slots, in milliseconds.
@@ -89,7 +90,8 @@ pub async fn missing_slots(
         None => Err("it has no address".to_owned()),
     };
     let ready = reply.unwrap_or_else(|why| {
-        cycle.add_warning("PG-572", format!("the logical slots of {name} are not known: {why}"));
+        let why = format!("the logical slots of {name} are not known: {why}");
+        cycle.add_warning(Rule::LacksSlots, why);
         recorded.unwrap_or_default()
     });
     slots.iter().filter(|slot| !ready.contains(slot)).cloned().collect()

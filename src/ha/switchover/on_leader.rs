@@ -9,6 +9,7 @@ use crate::switchover::preparation::Readiness;
 use crate::switchover::request::CandidateSearch;
 use crate::switchover::{failback, preparation, request};
 use hathi_dcs::Failover;
+use hathi_model::rule::Rule;
 
 /// Why a switchover is refused. It promises that no commit is lost, which needs a clean stop.
 const NO_CLEAN_STOP: &str =
@@ -22,7 +23,7 @@ pub async fn handle_request(cycle: &mut Cycle<'_>) -> Option<Decision> {
         return None;
     }
     if let Some(why) = failback::find_withdrawal(cycle, &request) {
-        return reject_request(cycle, "HA-926", &why).await;
+        return reject_request(cycle, Rule::FailbackWithdrawn, &why).await;
     }
     let (now, ttl_ms) = (cycle.now(), cycle.settings.timing.ttl_ms());
     let is_waiting = cycle.loop_state.switchover.on_request(&stored, now, ttl_ms);
@@ -30,31 +31,39 @@ pub async fn handle_request(cycle: &mut Cycle<'_>) -> Option<Decision> {
         match cycle.schedule_state(&at) {
             ScheduleState::Now => {}
             ScheduleState::Later(_) | ScheduleState::Paused => {
-                cycle.add_reason("HA-074", "the scheduled switchover is not due");
+                cycle.add_reason(Rule::Schedule, "the scheduled switchover is not due");
                 return None;
             }
             ScheduleState::Stale => {
-                return reject_request(cycle, "HA-074", "the scheduled switchover is too old")
-                    .await;
+                return reject_request(
+                    cycle,
+                    Rule::Schedule,
+                    "the scheduled switchover is too old",
+                )
+                .await;
             }
         }
     }
     if request.leader.as_ref().is_some_and(|leader| leader != cycle.my_name()) {
-        return reject_request(cycle, "HA-070", "the request names another leader").await;
+        return reject_request(cycle, Rule::Switchover, "the request names another leader").await;
     }
     if request.candidate.as_ref() == Some(cycle.my_name()) {
-        return reject_request(cycle, "HA-070", "I am the leader already").await;
+        return reject_request(cycle, Rule::Switchover, "I am the leader already").await;
     }
     if cycle.loop_state.switchover.demoted_for == Some(version) {
         // The request is still there only because its deletion was lost. A second demotion would not help. (INV-24)
-        return reject_request(cycle, "HA-070", "I was demoted for it, and no member took over")
-            .await;
+        return reject_request(
+            cycle,
+            Rule::Switchover,
+            "I was demoted for it, and no member took over",
+        )
+        .await;
     }
     if cycle.settings.pause && request.candidate.is_none() {
-        return reject_request(cycle, "HA-070", "in pause only to a named candidate").await;
+        return reject_request(cycle, Rule::Switchover, "in pause only to a named candidate").await;
     }
     if cycle.pg.hang.ignores_logins && !request::is_manual_failover(&request) {
-        return reject_request(cycle, "HA-472", NO_CLEAN_STOP).await;
+        return reject_request(cycle, Rule::NoCleanStop, NO_CLEAN_STOP).await;
     }
     let search = find_requested_candidate(cycle, &request).await;
     if let Some(target) = &search.candidate {
@@ -64,7 +73,7 @@ pub async fn handle_request(cycle: &mut Cycle<'_>) -> Option<Decision> {
             Readiness::Refuse(rule, why) => return reject_request(cycle, rule, &why).await,
         }
         automatic_config::forget_dropped_slots(cycle).await;
-        cycle.add_reason("HA-070", format!("{target} can take over"));
+        cycle.add_reason(Rule::Switchover, format!("{target} can take over"));
         let line = match request.leader {
             Some(_) => "switchover: demoting myself",
             None => "manual failover: demoting myself",
@@ -75,7 +84,7 @@ pub async fn handle_request(cycle: &mut Cycle<'_>) -> Option<Decision> {
         return None;
     }
     let why = format!("no member can take over ({})", search.reasons());
-    reject_request(cycle, "HA-070", &why).await
+    reject_request(cycle, Rule::Switchover, &why).await
 }
 
 /// Asks the members that the request allows whether one of them could take over now.
@@ -91,7 +100,7 @@ pub async fn find_requested_candidate(
 }
 
 /// Deletes the request, and lets the cycle go on.
-async fn reject_request(cycle: &mut Cycle<'_>, rule: &'static str, why: &str) -> Option<Decision> {
+async fn reject_request(cycle: &mut Cycle<'_>, rule: Rule, why: &str) -> Option<Decision> {
     cycle.add_reason(rule, why);
     // The member that answers the operator reads the record as soon as the request is gone.
     if cycle.loop_state.switchover.refusal.is_some() {
@@ -120,7 +129,8 @@ pub async fn can_any_member_take_over(cycle: &mut Cycle<'_>) -> bool {
     )
     .await;
     if search.candidate.is_none() {
-        cycle.add_reason("HA-076", format!("no member can take over ({})", search.reasons()));
+        let why = format!("no member can take over ({})", search.reasons());
+        cycle.add_reason(Rule::NoSuccessor, why);
     }
     search.candidate.is_some()
 }

@@ -19,6 +19,7 @@ use chrono::DateTime;
 use hathi_dcs::{ClusterView, Deadline, Expect, Failover, MemberName, Preparation, State, Stored};
 use hathi_model::observation::{Observation, ServerStatus};
 use hathi_model::ports::Ports;
+use hathi_model::rule::Rule;
 use std::cmp::Reverse;
 
 /// A wait of at most this many milliseconds changes nothing in the request.
@@ -35,7 +36,7 @@ pub enum Readiness {
     Begin,
     Wait,
     /// The request fails by this rule, for this reason.
-    Refuse(&'static str, String),
+    Refuse(Rule, String),
 }
 
 /// A member that may take over.
@@ -129,21 +130,21 @@ async fn judge(
     if !awaited.is_empty() && left_ms == 0 && !awaits_slots {
         let why = preparation::describe_refusal(&awaited);
         cycle.loop_state.switchover.refusal = Some((why.clone(), now));
-        return Readiness::Refuse("HA-822", why);
+        return Readiness::Refuse(Rule::CatchUpTimedOut, why);
     }
     let lost = describe_with_consumers(&cycle.pg, &best.lacks);
     if awaits_slots || is_choice_open || !awaited.is_empty() {
         let mut shown = preparation::describe_wait(&awaited);
         let mut interval_ms = preparation::recheck_interval_ms(waited_ms);
         if !awaited.is_empty() {
-            cycle
-                .add_reason("HA-821", format!("the switchover waits: {}", shown.behind.join("; ")));
+            let why = format!("the switchover waits: {}", shown.behind.join("; "));
+            cycle.add_reason(Rule::SwitchoverWaits, why);
         } else if awaits_slots {
             interval_ms = failover_slots::RECHECK_INTERVAL_MS;
         }
         if awaits_slots {
             let why = format!("the switchover waits until {} has the slots {lost}", best.name);
-            cycle.add_warning("PG-572", why);
+            cycle.add_warning(Rule::LacksSlots, why);
             shown.behind.push(format!("{} lacks the slots {}", best.name, best.lacks.join(", ")));
         }
         wait.shown = (!shown.behind.is_empty()).then_some(shown);
@@ -154,7 +155,7 @@ async fn judge(
     let would_be_refused = |it: &Successor| !is_urgent && !it.lacks_declared.is_empty();
     if would_be_refused(best) {
         let why = failover_slots::describe_refusal(&best.name, &best.lacks_declared);
-        return Readiness::Refuse("PG-941", why);
+        return Readiness::Refuse(Rule::LacksDeclaredSlots, why);
     }
 
     // The request has to bind the election: it is due, and the worse successors leave the lock to the best one.
@@ -162,7 +163,8 @@ async fn judge(
     let is_preferred = successors.iter().any(|other| other.rank() > best.rank());
     if is_preferred {
         (binding.candidate, binding.site) = (Some(best.name.clone()), None);
-        cycle.add_reason("HA-823", format!("{} is best prepared to take over", best.name));
+        let why = format!("{} is best prepared to take over", best.name);
+        cycle.add_reason(Rule::BestSuccessor, why);
     }
     if is_preferred || has_waited {
         binding.scheduled_at = None;
@@ -181,7 +183,7 @@ async fn judge(
         let kind = if best.lacks_declared.is_empty() { "failover" } else { "logical" };
         let why =
             format!("consumers lose their place: {} lacks the {kind} slots {lost}", best.name);
-        cycle.add_warning("PG-572", why);
+        cycle.add_warning(Rule::LacksSlots, why);
     }
     Readiness::Begin
 }
@@ -274,7 +276,8 @@ async fn rewrite(
     let expect = Expect::Version(stored.version);
     let written = cycle.ports.dcs.write_failover(&request, expect, by).await;
     if let Err(error) = &written {
-        cycle.add_reason("HA-826", format!("/failover was not rewritten: {error}"));
+        let why = format!("/failover was not rewritten: {error}");
+        cycle.add_reason(Rule::RequestNotRewritten, why);
     }
     written.is_ok()
 }
@@ -301,7 +304,8 @@ pub async fn hasten_replay(cycle: &mut Cycle<'_>) {
     if !is_awaited || !matches!(cycle.pg.server, ServerStatus::Standby(_)) {
         return;
     }
-    cycle.add_reason("HA-824", "the leader waits for my replay, so no query may hold it");
+    let why = "the leader waits for my replay, so no query may hold it";
+    cycle.add_reason(Rule::ReplayAwaited, why);
     let by = cycle.deadline(QUERY_LIMIT_MS);
     cycle.ports.postgres.end_replay_conflicts(by).await;
     cycle.wake_at(cycle.now().plus(CONFLICT_INTERVAL_MS));

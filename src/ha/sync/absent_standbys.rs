@@ -14,6 +14,7 @@ use hathi_model::fast_failover::{ROUNDS, longest_round_trip_ms, round_length_ms}
 use hathi_model::numbers::size_text;
 use hathi_model::observation::ServerStatus;
 use hathi_model::peers::{PeerStatus, Probe};
+use hathi_model::rule::Rule;
 use std::collections::BTreeSet;
 
 /// Time in milliseconds between two looks at the WAL sender of a silent standby. No event tells of the end of a network fault.
@@ -45,7 +46,7 @@ pub fn find_silent(cycle: &mut Cycle<'_>) -> Vec<MemberName> {
     silent.retain(|name| cycle.view.member(name).is_some());
     for name in &silent {
         let why = format!("fast failover: the standby {name} went silent, and has not caught up");
-        cycle.add_warning("HA-841", why);
+        cycle.add_warning(Rule::SilentStandby, why);
         cycle.wake_at(cycle.now().plus(SILENT_POLL_MS));
     }
     silent
@@ -61,7 +62,7 @@ pub fn report_backlogs(cycle: &mut Cycle<'_>) {
         if name != cycle.my_name() && !streams && !data.fitness().has(Unfit::Nosync) {
             let size = size_text(bytes);
             let why = format!("{name} has {size} of WAL to replay before it can confirm commits");
-            cycle.add_warning("HA-847", why);
+            cycle.add_warning(Rule::StandbyBacklog, why);
         }
     }
 }
@@ -108,12 +109,12 @@ pub async fn are_all_late(cycle: &mut Cycle<'_>, expected: &[MemberName]) -> boo
     }
     for name in paused {
         let why = format!("commits do not wait for {name}, whose replay is paused");
-        cycle.add_warning("HA-849", why);
+        cycle.add_warning(Rule::ReplayPaused, why);
     }
     for (name, bytes) in late {
         let size = size_text(bytes);
         let why = format!("commits do not wait for {name}, which has {size} of WAL to replay");
-        cycle.add_warning("HA-846", why);
+        cycle.add_warning(Rule::BacklogEndsWait, why);
     }
     true
 }

@@ -17,6 +17,7 @@ use hathi_model::cluster_settings::ClusterSettings;
 use hathi_model::fast_failover::{STEP_DOWN_ROUNDS, longest_round_trip_ms, round_length_ms};
 use hathi_model::heartbeat::{Detachment, Heartbeat};
 use hathi_model::observation::{ServerStatus, WalEnd};
+use hathi_model::rule::Rule;
 use hathi_model::settings::FastFailoverMode;
 use hathi_model::testing::mutation::{Mutation, is_mutated};
 
@@ -80,12 +81,12 @@ pub async fn detach(cycle: &mut Cycle<'_>) -> Option<Decision> {
     };
     cycle.observe_again().await;
     if let Err(error) = detached {
-        cycle.add_failure("HA-410", format!("not detached from {primary}: {error}"));
+        cycle.add_failure(Rule::Detachment, format!("not detached from {primary}: {error}"));
         return None;
     }
     let ServerStatus::Standby(standby) = &cycle.pg.server else { return None };
     let (timeline, lsn, now) = (Some(standby.timeline), standby.lsn(), cycle.now());
-    cycle.add_reason("HA-410", format!("{primary} may still run; my WAL ends at {lsn}"));
+    cycle.add_reason(Rule::Detachment, format!("{primary} may still run; my WAL ends at {lsn}"));
     let line = format!("detached from {primary} before the leader race");
     let detachment = Detachment { from: primary, timeline, lsn };
     cycle.loop_state.detach.on_detached(detachment, now, cycle.settings.timing.ttl_ms());

@@ -8,6 +8,7 @@ use crate::sync::reconcile::{apply_names, disable_synchronous_mode, initial_name
 use crate::sync::snapshot::{SyncChange, SyncSnapshot};
 use crate::sync::{detachment, proof};
 use hathi_dcs::{Lsn, SyncState};
+use hathi_model::rule::Rule;
 use hathi_model::settings::SynchronousMode;
 use hathi_model::testing::mutation::{Mutation, is_mutated};
 
@@ -18,7 +19,7 @@ pub async fn is_election_valid(cycle: &mut Cycle<'_>) -> bool {
         return true;
     }
     if let Err(why) = detachment::confirm(cycle).await {
-        cycle.add_reason("HA-412", why);
+        cycle.add_reason(Rule::DetachmentEnded, why);
         return false;
     }
     let record = active_record(&cycle.settings, &cycle.view);
@@ -27,7 +28,7 @@ pub async fn is_election_valid(cycle: &mut Cycle<'_>) -> bool {
             && cycle.loop_state.sync.race_version != Some(record.version)
     });
     if has_changed {
-        cycle.add_reason("HA-099", "/sync changed since I was found eligible");
+        cycle.add_reason(Rule::SyncForPromotion, "/sync changed since I was found eligible");
     }
     !has_changed
 }
@@ -103,7 +104,7 @@ async fn allow_for_missing_proof(cycle: &mut Cycle<'_>) -> bool {
     if !proof::is_missing(&cycle.pg) {
         return true;
     }
-    cycle.add_failure("HA-431", proof::UNPROVEN.to_owned());
+    cycle.add_failure(Rule::AwaitsProof, proof::UNPROVEN.to_owned());
     !cycle.settings.synchronous.strict && write_sole_record(cycle).await
 }
 
@@ -117,7 +118,7 @@ async fn write_sole_record(cycle: &mut Cycle<'_>) -> bool {
     let mine = proof::sole_record(cycle.my_name());
     let is_written = proof::stands_alone(&cycle.view, cycle.my_name());
     if !is_written && let Err(error) = write_record(cycle, &mine).await {
-        cycle.add_reason("HA-099", format!("/sync was not written: {error}"));
+        cycle.add_reason(Rule::SyncForPromotion, format!("/sync was not written: {error}"));
         return false;
     }
     true
@@ -129,7 +130,8 @@ async fn take_over_voters(cycle: &mut Cycle<'_>) -> bool {
     let Ok(snapshot) =
         SyncSnapshot::of(&cycle.settings, &cycle.view, &cycle.pg, Lsn(u64::MAX), &[])
     else {
-        cycle.add_reason("HA-099", "more members than synchronous replication can manage");
+        let why = "more members than synchronous replication can manage";
+        cycle.add_reason(Rule::SyncForPromotion, why);
         return false;
     };
     let (voters, quorum, num) = handover(snapshot.state);
@@ -147,7 +149,7 @@ async fn take_over_voters(cycle: &mut Cycle<'_>) -> bool {
         return false;
     };
     if let Err(error) = write_record(cycle, &record).await {
-        cycle.add_reason("HA-099", format!("/sync was not written: {error}"));
+        cycle.add_reason(Rule::SyncForPromotion, format!("/sync was not written: {error}"));
         return false;
     }
     true

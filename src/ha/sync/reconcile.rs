@@ -13,6 +13,7 @@ use crate::sync::{absent_standbys, candidates, detachment, proof, unknown_standb
 use hathi_dcs::{DcsError, Expect, Lsn, Member, MemberName, Millis, State, SyncState};
 use hathi_model::ha_settings::HaSettings;
 use hathi_model::observation::ServerStatus;
+use hathi_model::rule::Rule;
 use hathi_model::slots::SlotPlan;
 
 /// Time limit for one change of the names to be in force.
@@ -52,7 +53,7 @@ pub async fn run(cycle: &mut Cycle<'_>) -> Option<Millis> {
         // Scripts search for these words.
         let line = "No active replication connections from Patroni members and synchronous_mode_strict is \
                     requested: commits wait for a standby";
-        cycle.add_warning("HA-400", line);
+        cycle.add_warning(Rule::CommitsWait, line);
     }
     let started_at = cycle.now();
     let timing = cycle.settings.timing;
@@ -75,13 +76,14 @@ pub async fn run(cycle: &mut Cycle<'_>) -> Option<Millis> {
         }
         record_wal_mark(cycle, lsn);
         if cycle.now() > end || cycle.is_lease_running_out() {
-            cycle.add_reason("HA-213", "the changes take longer than a cycle may");
+            cycle.add_reason(Rule::SyncPostponed, "the changes take longer than a cycle may");
             return Some(cycle.now().plus(200));
         }
         let mark = cycle.loop_state.sync.mark;
         let Ok(snapshot) = SyncSnapshot::of(&cycle.settings, &cycle.view, &cycle.pg, mark, &silent)
         else {
-            cycle.add_reason("HA-212", "more members than synchronous replication can manage");
+            let why = "more members than synchronous replication can manage";
+            cycle.add_reason(Rule::TooManyMembers, why);
             return None;
         };
         if !has_unproven_voters(cycle) && awaits_standbys_after_promotion(cycle, &snapshot).await {
@@ -89,7 +91,7 @@ pub async fn run(cycle: &mut Cycle<'_>) -> Option<Millis> {
         }
         let mut change = snapshot.next(&cycle.settings);
         if proof::is_missing(&cycle.pg) {
-            cycle.add_reason("HA-430", proof::UNPROVEN);
+            cycle.add_reason(Rule::UnprovenNames, proof::UNPROVEN);
             let Some(allowed) = proof::restrict(cycle, change) else {
                 return Some(cycle.now().plus(500));
             };
@@ -118,7 +120,8 @@ pub async fn run(cycle: &mut Cycle<'_>) -> Option<Millis> {
                     }
                 }
                 Err(error) => {
-                    cycle.add_reason("HA-213", format!("/sync was not written: {error}"));
+                    let why = format!("/sync was not written: {error}");
+                    cycle.add_reason(Rule::SyncPostponed, why);
                     return Some(cycle.now().plus(500));
                 }
             },
@@ -174,7 +177,7 @@ async fn awaits_standbys_after_promotion(cycle: &mut Cycle<'_>, snapshot: &SyncS
         cycle.loop_state.sync.not_awaited.extend(expected);
         return false;
     }
-    cycle.add_reason("HA-200", "the standbys have not connected yet");
+    cycle.add_reason(Rule::AwaitsStandbys, "the standbys have not connected yet");
     true
 }
 
@@ -243,7 +246,8 @@ fn wait_for_standby(cycle: &mut Cycle<'_>, snapshot: &SyncSnapshot) -> Millis {
     let missing = snapshot.facts.active.without(snapshot.facts.confirmed);
     let names = snapshot.directory.names(missing);
     let names: Vec<&str> = names.iter().map(MemberName::as_str).collect();
-    cycle.add_reason("HA-097", format!("waiting for {} to catch up", names.join(", ")));
+    let why = format!("waiting for {} to catch up", names.join(", "));
+    cycle.add_reason(Rule::StandbyCatchesUp, why);
     now.plus((now.since(since) / 2).clamp(100, 2_000))
 }
 
@@ -262,7 +266,7 @@ pub(crate) async fn write_record(
     };
     let by = cycle.begin_write();
     let version = cycle.ports.dcs.write_sync(record, expect, by).await?;
-    cycle.add_reason("HA-098", format!("/sync is now {}", record.to_wire()));
+    cycle.add_reason(Rule::SyncWritten, format!("/sync is now {}", record.to_wire()));
     cycle.set_sync_record(Some((record.clone(), version)));
     Ok(())
 }
@@ -272,7 +276,7 @@ async fn change_names(cycle: &mut Cycle<'_>, names: &StandbyNames) -> bool {
     if !apply_names(cycle, &text).await {
         return false;
     }
-    cycle.add_reason("PG-282", format!("synchronous_standby_names is now '{text}'"));
+    cycle.add_reason(Rule::SyncNames, format!("synchronous_standby_names is now '{text}'"));
     true
 }
 
@@ -282,7 +286,7 @@ pub(super) async fn apply_names(cycle: &mut Cycle<'_>, text: &str) -> bool {
     cycle.loop_state.sync.is_change_pending = true;
     let by = cycle.deadline(NAMES_LIMIT_MS);
     if let Err(error) = cycle.ports.postgres.set_sync_names(Some(text), by).await {
-        cycle.add_reason("PG-282", format!("synchronous_standby_names '{text}': {error}"));
+        cycle.add_reason(Rule::SyncNames, format!("synchronous_standby_names '{text}': {error}"));
         return false;
     }
     cycle.observe_again().await;
@@ -310,7 +314,8 @@ async fn hold_back_consumers(cycle: &mut Cycle<'_>) {
     };
     let plan = SlotPlan { synchronized: Some(slots), ..SlotPlan::default() };
     if let Err(error) = cycle.ports.postgres.set_slots(&plan, cycle.deadline(1_000)).await {
-        cycle.add_reason("PG-570", format!("synchronized_standby_slots was not set: {error}"));
+        let why = format!("synchronized_standby_slots was not set: {error}");
+        cycle.add_reason(Rule::SynchronizedSlots, why);
     }
     cycle.observe_again().await;
 }
@@ -329,18 +334,16 @@ pub(super) async fn disable_synchronous_mode(cycle: &mut Cycle<'_>) -> Option<Mi
         if cycle.pg.is_primary
             && let Err(error) = cycle.lease.rewrite(cycle.ports, cycle.dcs_deadline()).await
         {
-            cycle.add_reason(
-                "HA-426",
-                format!("/sync stays until the leader lock is written: {error}"),
-            );
+            let why = format!("/sync stays until the leader lock is written: {error}");
+            cycle.add_reason(Rule::LockNotRewritten, why);
             return again;
         }
         let by = cycle.begin_write();
         if let Err(error) = cycle.ports.dcs.delete_sync(Expect::Version(stored.version), by).await {
-            cycle.add_reason("HA-196", format!("/sync was not deleted: {error}"));
+            cycle.add_reason(Rule::SyncModeOff, format!("/sync was not deleted: {error}"));
             return again;
         }
-        cycle.add_reason("HA-196", "synchronous mode is off: /sync is deleted");
+        cycle.add_reason(Rule::SyncModeOff, "synchronous mode is off: /sync is deleted");
         cycle.set_sync_record(None);
         cycle.loop_state.sync.is_user_value_restored = false;
     }
@@ -355,7 +358,7 @@ pub(super) async fn disable_synchronous_mode(cycle: &mut Cycle<'_>) -> Option<Mi
             None
         }
         Err(error) => {
-            cycle.add_reason("HA-196", format!("synchronous_standby_names: {error}"));
+            cycle.add_reason(Rule::SyncModeOff, format!("synchronous_standby_names: {error}"));
             again
         }
     }

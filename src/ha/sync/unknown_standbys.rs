@@ -13,6 +13,7 @@ use crate::context::Cycle;
 use crate::rules::sync::is_same_name;
 use hathi_dcs::{ClusterView, MemberName};
 use hathi_model::observation::{Observation, WalSender};
+use hathi_model::rule::Rule;
 
 /// The connections that PostgreSQL may take for this member's, but that are, or may be, another
 /// standby's.
@@ -83,6 +84,6 @@ pub fn report_duplicate_names(cycle: &mut Cycle<'_>) {
         }
     }
     for line in lines {
-        cycle.add_warning("HA-340", line);
+        cycle.add_warning(Rule::DuplicateStandbyName, line);
     }
 }

@@ -8,6 +8,7 @@ use hathi_model::effects::StopProgress;
 use hathi_model::heartbeat::Heartbeat;
 use hathi_model::observation::ServerStatus;
 use hathi_model::peers::PeerStatus;
+use hathi_model::rule::Rule;
 use hathi_model::settings::SynchronousMode::{Off, Priority, Quorum};
 use hathi_model::task::{Demotion, Task};
 
@@ -75,7 +76,7 @@ fn a_silent_standby_is_named_again_when_its_sender_has_caught_up() {
     let scene = leader(Priority, &[("b", 900)]).set(|script| name(script, &["b"], 0, "b"));
     let (mut scene, _) = miss(scene, &["b"]);
     let came = scene.cycle();
-    assert!(records(&scene).1.is_empty() && came.fired("HA-841"), "{came:?}");
+    assert!(records(&scene).1.is_empty() && came.fired(Rule::SilentStandby), "{came:?}");
     assert!(came.again_at.is_some(), "{came:?}");
     let mut scene = scene.set(|script| {
         let sender = &mut script.pg.replication.senders[0];
@@ -128,12 +129,12 @@ fn commits_wait_only_for_a_backlog_that_ends_in_a_moment() {
             (record_of(&[], 0), String::new())
         };
         assert_eq!(records(&scene), expected, "{what}: {came:?}");
-        assert_eq!(came.fired("HA-846"), !waits, "{what}: {came:?}");
+        assert_eq!(came.fired(Rule::BacklogEndsWait), !waits, "{what}: {came:?}");
     }
     // After a switchover the former leader connects in a moment.
     let mut scene = promoted(false).remember(|state| state.sync.not_awaited.clear());
     scene.cycle();
-    assert!(scene.later(150).cycle().fired("HA-200"));
+    assert!(scene.later(150).cycle().fired(Rule::AwaitsStandbys));
 }
 
 #[test]
@@ -147,7 +148,7 @@ fn commits_do_not_wait_for_a_paused_replay() {
         });
         let came = scene.cycle();
         assert_eq!(records(&scene).1.is_empty(), !waits, "{strict} {is_paused}: {came:?}");
-        assert_eq!(came.fired("HA-849"), !waits, "{came:?}");
+        assert_eq!(came.fired(Rule::ReplayPaused), !waits, "{came:?}");
     }
 }
 
@@ -216,7 +217,7 @@ fn a_member_with_a_backlog_gives_way_for_a_while() {
     };
     let mut scene = race();
     let came = scene.cycle();
-    assert!(came.fired("HA-848") && !came.did(Acquire), "{came:?}");
+    assert!(came.fired(Rule::PeerHasReplayedMore) && !came.did(Acquire), "{came:?}");
     let came = scene.later(3_001).cycle();
     assert!(came.did(Acquire), "c had its time: {came:?}");
     let came = race().meanwhile(like!(ProbePeers), |it| replay_here(it, 50 * MB)).cycle();

@@ -9,6 +9,7 @@ use hathi_model::command::{CommandReply, MemberCommand};
 use hathi_model::effects::PgError;
 use hathi_model::observation::{ApplyDelay, ServerStatus, StandbyStatus};
 use hathi_model::problem::Problem;
+use hathi_model::rule::Rule;
 use hathi_model::settings::RemotePrimary;
 use hathi_model::upstream::FollowChange;
 
@@ -93,7 +94,10 @@ fn a_delay_is_no_fault_and_no_reason_for_a_new_copy() {
     assert!(advice(scene(None)).is_some_and(|it| it.contains("hathi ctl reinit")));
     assert_eq!(advice(scene(Some(true))), None);
     let came = scene(Some(true)).cycle();
-    assert!(came.fired("HA-612") && came.done.publishes(r#""awaited_delay":"1h""#), "{came:?}");
+    assert!(
+        came.fired(Rule::ApplyDelay) && came.done.publishes(r#""awaited_delay":"1h""#),
+        "{came:?}"
+    );
     let without_wal = scene(Some(true)).set(|script| {
         script.source.as_mut().unwrap().oldest = Some(hathi_dcs::Lsn(2_000));
     });

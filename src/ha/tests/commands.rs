@@ -12,6 +12,7 @@ use hathi_model::command::{CommandReply, MemberCommand};
 use hathi_model::command::{RestartConditions, ScheduledRestart};
 use hathi_model::effects::StartMode;
 use hathi_model::observation::{ControlState, DataDirContent, ServerDetails, ServerStatus};
+use hathi_model::rule::Rule;
 use hathi_model::task::{Demotion, ReinitReason, Task, TaskKind};
 use serde_json::Map;
 
@@ -269,12 +270,15 @@ fn a_scheduled_restart() {
     for ms in [0, -15_000] {
         let mut due = scene(ms);
         let came = due.cycle();
-        assert!(restarts_as(&came).is_some() && came.fired("HA-078"), "{ms}: {came:?}");
+        assert!(
+            restarts_as(&came).is_some() && came.fired(Rule::ScheduledRestart),
+            "{ms}: {came:?}"
+        );
         assert_eq!(due.loop_state.scheduled_restart, None, "it is done once");
     }
     let mut stale = scene(-15_001);
     let came = stale.cycle();
-    assert!(came.task.is_none() && came.fired("HA-074"));
+    assert!(came.task.is_none() && came.fired(Rule::Schedule));
     assert_eq!(stale.loop_state.scheduled_restart, None);
 
     let mut restarted = scene(0).set(|script| script.pg.details = details("another"));

@@ -3,6 +3,7 @@
 use crate::tests::effect::*;
 use crate::tests::harness::{Scenario, TestWorld, down, standby};
 use hathi_dcs::{Failover, MemberName, Role, State, Stored, SyncState, Version};
+use hathi_model::rule::Rule;
 use hathi_model::settings::ConfigSource;
 use hathi_model::task::{Task, TaskKind};
 use serde_json::{Map, json};
@@ -25,7 +26,10 @@ fn a_member_without_the_configuration_does_not_lead() {
     for unknown in unknowns() {
         let mut scene = Scenario::leaderless().set(unknown);
         let came = scene.cycle();
-        assert!(came.fired("CFG-494") && !came.did(Acquire) && came.task.is_none(), "{came:?}");
+        assert!(
+            came.fired(Rule::UnknownConfig) && !came.did(Acquire) && came.task.is_none(),
+            "{came:?}"
+        );
 
         let came = Scenario::replica()
             .set(|script| {
@@ -39,7 +43,10 @@ fn a_member_without_the_configuration_does_not_lead() {
             })
             .set(unknown)
             .cycle();
-        assert!(came.fired("CFG-494") && !came.did(like!(WriteInitialize(..))), "{came:?}");
+        assert!(
+            came.fired(Rule::UnknownConfig) && !came.did(like!(WriteInitialize(..))),
+            "{came:?}"
+        );
 
         let came = Scenario::leader()
             .set(|script| {
@@ -93,7 +100,7 @@ fn a_running_primary_without_the_configuration() {
             Some(Stored { value, version: Version(2) })
         };
         assert!(!primary().set(|script| script.view.sync = record("b")).cycle().did(Acquire));
-        assert!(!primary().cycle().fired("CFG-494"));
+        assert!(!primary().cycle().fired(Rule::UnknownConfig));
     }
 }
 
@@ -102,7 +109,7 @@ fn a_running_primary_without_the_configuration() {
 fn a_pause_that_is_neither_on_nor_off() {
     let unclear = || Scenario::leaderless().set(|script| script.settings.pause_is_unclear = true);
     let came = unclear().cycle();
-    assert!(came.fired("CFG-495") && !came.did(Acquire), "{came:?}");
+    assert!(came.fired(Rule::UnclearPause) && !came.did(Acquire), "{came:?}");
     let asked = Failover { candidate: Some(MemberName::from("a")), ..Failover::default() };
     let came = unclear()
         .set(|script| script.view.failover = Some(Stored { value: asked, version: Version(3) }))
@@ -112,7 +119,10 @@ fn a_pause_that_is_neither_on_nor_off() {
         let request = json!({"leader": "b", "member": "a", "scheduled_at": at}).to_string();
         let stored = Stored { value: Failover::parse(&request), version: Version(3) };
         let came = unclear().set(|script| script.view.failover = Some(stored)).cycle();
-        assert!(came.fired("CFG-495") && !came.did(Acquire), "it is not due, {at}: {came:?}");
+        assert!(
+            came.fired(Rule::UnclearPause) && !came.did(Acquire),
+            "it is not due, {at}: {came:?}"
+        );
     }
     let crashed =
         Scenario::crashed_leader().set(|script| script.settings.pause_is_unclear = true).cycle();

@@ -13,6 +13,7 @@ use hathi_dcs::{
 use hathi_model::effects::CloneMethod;
 use hathi_model::observation::{ControlState, DataDirContent, ServerStatus};
 use hathi_model::peers::PeerStatus;
+use hathi_model::rule::Rule;
 use hathi_model::task::{Demotion, Task, TaskKind, TaskOutcome};
 use hathi_model::upstream::{FollowChange, LocalEnd, SourceHistory, TimelineEnd};
 use serde_json::{Map, json};
@@ -123,11 +124,11 @@ fn a_leader_without_data_releases_the_lock() {
 #[test]
 fn the_data_must_belong_to_the_cluster() {
     let unreadable = Scenario::replica().set(|script| script.pg.system_id = None).cycle();
-    assert!(unreadable.fired("HA-035") && unreadable.task.is_none());
+    assert!(unreadable.fired(Rule::UnreadableSystemId) && unreadable.task.is_none());
     let foreign = Scenario::replica()
         .set(|script| script.pg.system_id = SystemId::parse("1234567890123"))
         .cycle();
-    assert!(foreign.fired("HA-036") && foreign.exit, "{foreign:?}");
+    assert!(foreign.fired(Rule::OtherCluster) && foreign.exit, "{foreign:?}");
     assert!(Scenario::replica().cycle().line.starts_with("no action"));
 }
 
@@ -184,7 +185,7 @@ fn a_changed_configuration_is_applied_once() {
         let value = Map::from_iter([("bad".to_owned(), json!(1))]);
         script.view.config = Some(Stored { value: value.into(), version: Version(3) });
     });
-    assert!(bad.cycle().fired("CFG-038"));
+    assert!(bad.cycle().fired(Rule::ConfigRejected));
     assert!(!bad.cycle().did(ApplyConfig), "said once");
 }
 
@@ -223,7 +224,7 @@ fn told_first(done: &[Effect]) -> bool {
 fn a_crashed_primary_fails_over_at_once_if_configured() {
     let impatient = |scene: Scenario| scene.set(|script| script.settings.primary_start_timeout = 0);
     let came = impatient(Scenario::crashed_leader()).cycle();
-    assert!(came.fired("HA-042") && told_first(&came.done), "{came:?}");
+    assert!(came.fired(Rule::FailoverAfterCrash) && told_first(&came.done), "{came:?}");
     let alone = impatient(Scenario::crashed_leader()).set(|script| script.probes.clear()).cycle();
     assert!(!alone.did(Release), "nobody can take over: {alone:?}");
 }
@@ -239,7 +240,7 @@ fn the_lock_is_left_to_other_members() {
     };
     let mut waits = gave_up();
     let came = waits.cycle();
-    assert!(came.fired("HA-026") && came.task.is_none(), "{came:?}");
+    assert!(came.fired(Rule::YieldsToOthers) && came.task.is_none(), "{came:?}");
     let came = waits.set(|script| script.now = script.now.plus(2_000)).cycle();
     assert_eq!(came.task, Some(Task::SingleUser), "{came:?}");
     let leader = hathi_dcs::Leader { name: "b".into(), version: hathi_dcs::Version(2) };
@@ -331,7 +332,7 @@ fn a_diverged_data_directory_is_rewound_before_it_starts() {
     let early = diverged(Scenario::replica())
         .set(|script| script.view.members[1].data.checkpoint_after_promote = Some(false))
         .cycle();
-    assert!(early.task.is_none() && early.fired("PG-154"), "{early:?}");
+    assert!(early.task.is_none() && early.fired(Rule::AwaitsCheckpoint), "{early:?}");
     let removed = diverged(Scenario::replica())
         .set(|script| {
             script.pg.can_rewind = false;
@@ -418,7 +419,7 @@ fn a_primary_that_does_not_answer_is_not_demoted() {
     let came = Scenario::leader()
         .set(|script| script.pg.server = ServerStatus::Unresponsive("stuck".into()))
         .cycle();
-    assert!(came.task.is_none() && came.fired("HA-017"), "{came:?}");
+    assert!(came.task.is_none() && came.fired(Rule::Unresponsive), "{came:?}");
 }
 
 /// Proves INV-31.
@@ -556,7 +557,7 @@ fn the_healthiest_member_acquires_the_lock_and_promotes() {
     assert!(won.did(Acquire) && matches!(won.task, Some(Task::Promote)), "{won:?}");
     assert!(won.did(ArmFence), "the guard knows the lease before the promotion: {won:?}");
     let beaten = Scenario::leaderless().set(|script| script.acquire = Err(held_by("c"))).cycle();
-    assert!(beaten.task.is_none() && beaten.fired("HA-081"), "{beaten:?}");
+    assert!(beaten.task.is_none() && beaten.fired(Rule::RaceLost), "{beaten:?}");
     let unknown = Scenario::leaderless().set(|script| script.acquire = Err(unreachable())).cycle();
     assert!(unknown.task.is_none(), "an unknown outcome promotes nobody: {unknown:?}");
     let asked = Scenario::leaderless()
@@ -579,26 +580,30 @@ fn a_less_healthy_member_leaves_the_lock() {
     for (why, rule, scene) in [
         (
             "released a moment ago",
-            "HA-083",
+            Rule::Abstaining,
             Scenario::leaderless().remember(|loop_state| {
                 loop_state.set("election/released_at", Some(Millis(999_999)))
             }),
         ),
         (
             "does not answer",
-            "HA-085",
+            Rule::NotRunning,
             Scenario::leaderless()
                 .set(|script| script.pg.server = ServerStatus::Unresponsive("stuck".into())),
         ),
-        ("nofailover", "HA-089", Scenario::leaderless().set(|s| s.settings.nofailover = true)),
+        (
+            "nofailover",
+            Rule::Nofailover,
+            Scenario::leaderless().set(|s| s.settings.nofailover = true),
+        ),
         (
             "no guard",
-            "HA-091",
+            Rule::CannotFence,
             Scenario::leaderless().set(|s| s.broken_fence = Some("gone".into())),
         ),
         (
             "not synchronous",
-            "HA-094",
+            Rule::NotSynchronous,
             Scenario::leaderless().set(|script| {
                 let value = SyncState {
                     leader: Some("b".into()),
@@ -611,24 +616,24 @@ fn a_less_healthy_member_leaves_the_lock() {
         ),
         (
             "behind a peer",
-            "HA-095",
+            Rule::PeerIsAhead,
             Scenario::leaderless().set(|s| {
                 s.probes.insert("c", ahead);
             }),
         ),
         (
             "a primary lives",
-            "HA-095",
+            Rule::PeerIsPrimary,
             Scenario::leaderless().set(|s| {
                 s.probes.insert("c", alive);
             }),
         ),
         (
             "lags",
-            "HA-095",
+            Rule::Lags,
             Scenario::leaderless().set(|script| script.view.status.optime = Lsn(10_000_000)),
         ),
-        ("stale primary", "HA-087", old_primary(Scenario::leaderless())),
+        ("stale primary", Rule::StalePrimary, old_primary(Scenario::leaderless())),
     ] {
         let mut scene = scene;
         let came = scene.cycle();
@@ -656,7 +661,7 @@ fn positions_are_compared_at_the_same_moment() {
     let ahead = race(|script| script.pg.server = standby(9_000), as_it_is);
     assert!(ahead.did(Acquire), "{ahead:?}");
     let behind = race(|script| script.pg.server = standby(1_499), as_it_is);
-    assert!(!behind.did(Acquire) && behind.fired("HA-095"), "{behind:?}");
+    assert!(!behind.did(Acquire) && behind.fired(Rule::PeerIsAhead), "{behind:?}");
     let other_timeline = |script: &mut TestWorld| {
         if let ServerStatus::Standby(standby) = &mut script.pg.server {
             (standby.timeline, standby.received) = (Timeline(2), Some(Lsn(9_000)));
@@ -712,7 +717,7 @@ fn a_primary_asks_before_it_acquires_a_free_lock() {
         ("it has lost WAL", replica_at(2000)),
     ] {
         let came = answers(answer).cycle();
-        assert!(came.fired("HA-087") && !came.did(Acquire), "{why}: {came:?}");
+        assert!(came.fired(Rule::StalePrimary) && !came.did(Acquire), "{why}: {came:?}");
         assert_eq!(came.task, Some(Task::Demote(Demotion::LostLock)), "{why}: {came:?}");
     }
 }
@@ -727,10 +732,16 @@ fn the_race_after_an_operators_request() {
             script.probes.insert("b", leads);
         });
         let alive = scene.cycle();
-        assert!(!alive.did(Acquire) && alive.fired("HA-095"), "the store let go: {alive:?}");
+        assert!(
+            !alive.did(Acquire) && alive.fired(Rule::PeerIsPrimary),
+            "the store let go: {alive:?}"
+        );
     }
     let other = asked(asks(Some("b"), Some("c"))).cycle();
-    assert!(!other.did(Acquire) && other.fired("HA-075"), "the candidate lives: {other:?}");
+    assert!(
+        !other.did(Acquire) && other.fired(Rule::RequestedCandidate),
+        "the candidate lives: {other:?}"
+    );
     let dead = asked(asks(Some("b"), Some("c"))).set(|script| {
         script.probes.remove("c");
     });
@@ -767,14 +778,18 @@ fn an_ineligible_candidate_deletes_the_request() {
         })
     };
     for (why, rule, mut scene) in [
-        ("behind", "HA-075", old()),
-        ("not in /failsafe", "HA-092", outside()),
-        ("tagged since", "HA-089", unfit(|script| script.settings.nofailover = true)),
-        ("no guard", "HA-091", unfit(|script| script.broken_fence = Some("gone".into()))),
-        ("no watchdog", "HA-091", unfit(|script| script.bad_watchdog = Some("gone".into()))),
+        ("behind", Rule::OldTimeline, old()),
+        ("not in /failsafe", Rule::OutsideFailsafe, outside()),
+        ("tagged since", Rule::Nofailover, unfit(|script| script.settings.nofailover = true)),
+        ("no guard", Rule::CannotFence, unfit(|script| script.broken_fence = Some("gone".into()))),
+        (
+            "no watchdog",
+            Rule::CannotFence,
+            unfit(|script| script.bad_watchdog = Some("gone".into())),
+        ),
         (
             "a dead disk",
-            "HA-314",
+            Rule::DiskUnresponsive,
             unfit(|script| {
                 (script.settings.primary_disk_timeout_ms, script.pg.disk_stalls_ms) = (9, 10)
             }),
@@ -815,7 +830,7 @@ fn an_absent_candidate_is_awaited_for_a_ttl() {
         for (later, takes) in [(0, false), (29_000, false), (2_000, true)] {
             scene = scene.later(later);
             let came = scene.cycle();
-            assert!(came.fired("HA-075"), "{came:?}");
+            assert!(came.fired(Rule::RequestedCandidate), "{came:?}");
             assert_eq!(came.did(Acquire), takes, "{leader} after {later} more: {came:?}");
         }
     }
@@ -889,10 +904,10 @@ fn a_requested_promotion_is_not_left_alone() {
 #[test]
 fn the_cycle_renews_when_the_keeper_does_not() {
     let mut early = Scenario::leader().later(20_000);
-    assert!(!early.cycle().fired("HA-304"), "the keeper's work");
+    assert!(!early.cycle().fired(Rule::LeaseDeadline), "the keeper's work");
     let mut late = Scenario::leader().later(24_000);
     let came = late.cycle();
-    assert!(came.task.is_none() && came.fired("HA-304"), "{came:?}");
+    assert!(came.task.is_none() && came.fired(Rule::LeaseDeadline), "{came:?}");
     assert_eq!(late.lease_left(), Some(28_500));
     let lost =
         Scenario::leader().later(24_000).set(|script| script.renew = Err(held_by("b"))).cycle();

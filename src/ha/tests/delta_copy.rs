@@ -8,6 +8,7 @@ use hathi_dcs::{Lsn, Millis, Timeline};
 use hathi_model::command::MemberCommand;
 use hathi_model::delta_copy::{DeltaRefusal, PendingStep};
 use hathi_model::observation::{ControlState, DataDirContent, ServerStatus, StandbyStatus, WalEnd};
+use hathi_model::rule::Rule;
 use hathi_model::task::{ReinitReason, Task, TaskOutcome};
 use hathi_model::upstream::Upstream;
 
@@ -92,9 +93,12 @@ fn the_control_file_does_not_prove_that_wal_is_gone() {
         script.control = Some(control(ControlState::ShutDownInRecovery));
     });
     let came = scene.cycle();
-    assert!(came.fired("PG-147") && matches!(came.task, Some(Task::Follow { .. })), "{came:?}");
+    assert!(
+        came.fired(Rule::TimelineHistory) && matches!(came.task, Some(Task::Follow { .. })),
+        "{came:?}"
+    );
     let came = scene.set(|script| script.pg = running).cycle();
-    assert!(came.task.is_none() && !came.fired("HA-316"), "{came:?}");
+    assert!(came.task.is_none() && !came.fired(Rule::WalIsGone), "{came:?}");
 }
 
 #[test]

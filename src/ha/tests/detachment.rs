@@ -6,6 +6,7 @@ use crate::tests::synchronous::{leader, recorded};
 use hathi_dcs::{Failover, Leader, Lsn, Stored, Timeline, Version};
 use hathi_model::effects::PgError;
 use hathi_model::heartbeat::{Detachment, Heartbeat};
+use hathi_model::rule::Rule;
 use hathi_model::settings::FastFailoverMode;
 use hathi_model::settings::SynchronousMode::{Off, Quorum};
 use hathi_model::task::{Demotion, Task};
@@ -57,7 +58,10 @@ fn a_standby_detaches_from_a_primary_that_may_run() {
     let mut scene = lost_primary(detached("b", 1, 1000))
         .set(|script| script.detach = Err(PgError::failed("detach", "held")));
     let came = scene.cycle();
-    assert!(came.fired("HA-411") && scene.loop_state.detach.detachment.is_none(), "{came:?}");
+    assert!(
+        came.fired(Rule::NotDetached) && scene.loop_state.detach.detachment.is_none(),
+        "{came:?}"
+    );
 }
 
 /// Only voters count that have detached from this primary, and are not ahead.
@@ -83,7 +87,7 @@ fn the_race_needs_a_detached_blocking_set() {
 fn a_ttl_or_an_operator_replaces_the_detachment() {
     let mut scene =
         after_detaching(Heartbeat::default()).set(|script| script.settings.synchronous.mode = Off);
-    assert!(scene.cycle().fired("HA-411"));
+    assert!(scene.cycle().fired(Rule::NotDetached));
     assert_eq!(scene.later(30_001).cycle().task, Some(Task::Promote));
 
     let request = Failover { candidate: Some("a".into()), ..Failover::default() };
@@ -100,7 +104,10 @@ fn the_detachment_is_confirmed_with_the_lock() {
     });
     let came = scene.cycle();
     assert!(
-        came.fired("HA-412") && came.did(Release) && !came.did(ANY_SYNC) && came.task.is_none(),
+        came.fired(Rule::DetachmentEnded)
+            && came.did(Release)
+            && !came.did(ANY_SYNC)
+            && came.task.is_none(),
         "{came:?}"
     );
 }
@@ -178,7 +185,7 @@ fn a_silent_standby_is_waited_for_only_if_its_vote_is_needed() {
 fn a_silent_voter_is_asked_for_its_detachment_later() {
     let mut scene = after_detaching(detached("b", 1, 1000));
     scene.loop_state.detach.silent_members = vec!["c".into()];
-    assert!(scene.cycle().fired("HA-411"));
+    assert!(scene.cycle().fired(Rule::NotDetached));
     assert!(scene.later(3_000).cycle().did(Acquire));
 }
 
@@ -226,5 +233,5 @@ fn sync_is_deleted_only_after_the_lock_is_rewritten() {
     assert!(done.has_in_order(&[like!(Rewrite), ANY_SYNC, like!(SetSyncNames(_))]), "{done:?}");
     let came =
         leaving().set(|script| script.renew = Err(crate::tests::harness::unreachable())).cycle();
-    assert!(came.fired("HA-426") && !came.did(like!(SetSyncNames(_))), "{came:?}");
+    assert!(came.fired(Rule::LockNotRewritten) && !came.did(like!(SetSyncNames(_))), "{came:?}");
 }

@@ -7,6 +7,7 @@ use crate::tests::synchronous::{leader, recorded};
 use chrono::DateTime;
 use hathi_dcs::{Failover, History, HistoryEntry, Lsn, State, Stored, Timeline, Unfit, Version};
 use hathi_model::observation::ServerStatus;
+use hathi_model::rule::Rule;
 use hathi_model::settings::SynchronousMode;
 use hathi_model::task::{Demotion, Task};
 use serde_json::{Value, json};
@@ -51,7 +52,7 @@ fn until_request(mut scene: Scenario) -> (Scenario, Option<u64>) {
     for second in 0..=60 {
         let (next, came) = cycle_after(scene, if second == 0 { 0 } else { 1_000 });
         scene = next;
-        if came.fired("HA-923") {
+        if came.fired(Rule::FailbackRequested) {
             return (scene, Some(second));
         }
     }
@@ -94,7 +95,7 @@ fn the_leader_hands_over_to_a_preferred_member() {
 /// Each of these prevents a failback, and the rule that says so.
 #[test]
 fn what_prevents_a_failback() {
-    let table: [(Option<&str>, WorldChange); 23] = [
+    let table: [(Option<Rule>, WorldChange); 23] = [
         (None, |it| it.settings.failback_after = 0),
         (None, |it| set_priority(it, 1, 1)),
         // The file and the record of the leader differ.
@@ -104,38 +105,44 @@ fn what_prevents_a_failback() {
         (None, |it| {
             set_request(it, r#"{"leader":"a","scheduled_at":"2099-01-01T00:00:00+00:00"}"#)
         }),
-        (Some("HA-921"), |it| it.pg.replication.senders[0].streaming = false),
-        (Some("HA-921"), |it| it.view.members[1].data.state = Some(State::Crashed)),
-        (Some("HA-921"), |it| it.view.members[1].data.unfit = Unfit::Sessions.into()),
-        (Some("HA-921"), |it| it.view.members[1].data.replay_paused = true),
-        (Some("HA-921"), |it| {
+        (Some(Rule::FailbackUnhealthy), |it| it.pg.replication.senders[0].streaming = false),
+        (Some(Rule::FailbackUnhealthy), |it| it.view.members[1].data.state = Some(State::Crashed)),
+        (Some(Rule::FailbackUnhealthy), |it| {
+            it.view.members[1].data.unfit = Unfit::Sessions.into()
+        }),
+        (Some(Rule::FailbackUnhealthy), |it| it.view.members[1].data.replay_paused = true),
+        (Some(Rule::FailbackUnhealthy), |it| {
             it.pg.server = ServerStatus::Primary { timeline: Timeline(1), lsn: Lsn(1 << 30) };
             it.probes.values_mut().for_each(|probe| probe.lsn = Lsn(1 << 30));
         }),
-        (Some("HA-921"), |it| it.probes.clear()),
-        (Some("HA-921"), |it| {
+        (Some(Rule::FailbackUnhealthy), |it| it.probes.clear()),
+        (Some(Rule::FailbackUnhealthy), |it| {
             it.probes.values_mut().for_each(|b| b.fitness = Unfit::Watchdog.into())
         }),
-        (Some("HA-921"), |it| it.pg.replication.failover.ready = vec!["cdc".into()]),
-        (Some("HA-921"), |it| {
+        (Some(Rule::FailbackUnhealthy), |it| it.pg.replication.failover.ready = vec!["cdc".into()]),
+        (Some(Rule::FailbackUnhealthy), |it| {
             it.settings.synchronous.mode = SynchronousMode::Priority;
             it.view.members[1].data.tags.insert("nosync".into(), true.into());
             it.view.sync = Some(recorded("a", &["c"], 0, 1));
         }),
-        (Some("HA-922"), |it| it.settings.pause = true),
-        (Some("HA-922"), |it| it.settings.is_changing_passwords = true),
-        (Some("HA-922"), |it| it.view.members[2].data.pending_restart = true),
-        (Some("HA-922"), |it| it.view.members[2].data.scheduled_restart = Some(json!({}))),
-        (Some("HA-922"), |it| it.view.members[2].data.state = Some(State::Restarting)),
-        (Some("HA-922"), |it| {
+        (Some(Rule::FailbackObstacle), |it| it.settings.pause = true),
+        (Some(Rule::FailbackObstacle), |it| it.settings.is_changing_passwords = true),
+        (Some(Rule::FailbackObstacle), |it| it.view.members[2].data.pending_restart = true),
+        (Some(Rule::FailbackObstacle), |it| {
+            it.view.members[2].data.scheduled_restart = Some(json!({}))
+        }),
+        (Some(Rule::FailbackObstacle), |it| {
+            it.view.members[2].data.state = Some(State::Restarting)
+        }),
+        (Some(Rule::FailbackObstacle), |it| {
             let restore = json!({"id": "1", "step": "checking", "member": "a", "system_id": "1"});
             set_operation(it, json!({"restore": restore}));
         }),
-        (Some("HA-924"), |it| {
+        (Some(Rule::FailbackLimit), |it| {
             it.pg.server = ServerStatus::Primary { timeline: Timeline(7), lsn: Lsn(1000) };
             it.view.history = history(&[0; 6]);
         }),
-        (Some("HA-924"), |it| {
+        (Some(Rule::FailbackLimit), |it| {
             it.pg.server = ServerStatus::Primary { timeline: Timeline(2), lsn: Lsn(1000) };
             (it.view.history, it.settings.max_timelines_history) = (history(&[0]), 1);
         }),
@@ -144,7 +151,7 @@ fn what_prevents_a_failback() {
         let (scene, after) = until_request(with_preferred().set(change));
         assert_eq!(after, None, "row {row}");
         let came = cycle_after(scene, 0).1;
-        let fired = came.rules.iter().copied().find(|it| it.starts_with("HA-92"));
+        let fired = came.rules.iter().copied().find(|it| it.to_string().starts_with("failback"));
         assert_eq!(fired, rule, "row {row}: {came:?}");
     }
 }
@@ -186,7 +193,7 @@ fn a_refused_failback_is_repeated_ever_more_seldom() {
 fn a_pause_withdraws_a_failback() {
     let scene = until_request(with_preferred()).0.set(|it| it.settings.pause = true);
     let (scene, came) = cycle_after(scene, 0);
-    assert!(came.fired("HA-926") && came.did(WriteFailover("{}")), "{came:?}");
+    assert!(came.fired(Rule::FailbackWithdrawn) && came.did(WriteFailover("{}")), "{came:?}");
     assert_eq!(came.task, None);
     let scene = cycle_after(scene, 0).0.set(|it| set_request(it, TO_B));
     assert_eq!(cycle_after(scene, 0).1.task, Some(Task::Demote(Demotion::Graceful)));

@@ -6,6 +6,7 @@ use crate::tests::effect::*;
 use crate::tests::harness::{Scenario, TestWorld, WALL};
 use hathi_dcs::{Deadline, Failover, Leader, Lsn, MemberName, Stored, SyncState, Version};
 use hathi_model::observation::WalSender;
+use hathi_model::rule::Rule;
 use hathi_model::settings::SynchronousMode;
 use hathi_model::slots::Slot;
 use hathi_model::task::{Demotion, Task};
@@ -126,7 +127,10 @@ fn consumers_wait_for_possible_successors() {
     let list = wanted_synchronized_slots(&settings, &scene.view(), &pg, &strings(&["c"]));
     assert_eq!(list, Some(["b".to_owned()].into()), "the slot of c is about to be dropped");
     let came = with_consumer(Scenario::leader()).cycle();
-    assert!(came.did(ConsumersWaitFor(&["b", "c"])) && came.fired("PG-570"), "{came:?}");
+    assert!(
+        came.did(ConsumersWaitFor(&["b", "c"])) && came.fired(Rule::SynchronizedSlots),
+        "{came:?}"
+    );
     let came = with_consumer(Scenario::replica()).cycle();
     assert!(!came.did(like!(ConsumersWaitFor(_))), "a standby has no consumers: {came:?}");
     let came = Scenario::leader().cycle();
@@ -200,8 +204,8 @@ fn a_list_of_an_operator_is_checked() {
         });
         scene.cycle()
     };
-    assert!(!came(&["b", "c"]).fired("PG-571"));
-    assert!(came(&["b", "gone"]).fired("PG-571"));
+    assert!(!came(&["b", "c"]).fired(Rule::MissingSynchronizedSlot));
+    assert!(came(&["b", "gone"]).fired(Rule::MissingSynchronizedSlot));
 }
 
 fn asked(leader: Option<&str>, candidate: Option<&str>, version: u64) -> Stored<Failover> {
@@ -227,12 +231,12 @@ const GRACEFUL: Option<Task> = Some(Task::Demote(Demotion::Graceful));
 fn a_switchover_waits_for_the_failover_slots() {
     let to_b = || asked(Some("a"), Some("b"), 7);
     let came = switchover(to_b(), &["cdc"], &[]).cycle();
-    assert!(came.task == GRACEFUL && !came.fired("PG-572"), "{came:?}");
+    assert!(came.task == GRACEFUL && !came.fired(Rule::LacksSlots), "{came:?}");
 
     let mut scene = switchover(to_b(), &[], &["cdc"]);
     let now = scene.now();
     let came = scene.cycle();
-    assert!(came.task.is_none() && came.fired("PG-572"), "{came:?}");
+    assert!(came.task.is_none() && came.fired(Rule::LacksSlots), "{came:?}");
     assert_eq!(came.again_at, Some(now.plus(500)));
     let mut scene = scene.later(9_000);
     scene.hold_lease();
@@ -240,7 +244,7 @@ fn a_switchover_waits_for_the_failover_slots() {
     let mut scene = scene.later(1_000);
     scene.hold_lease();
     let came = scene.cycle();
-    assert!(came.task == GRACEFUL && came.fired("PG-572"), "{came:?}");
+    assert!(came.task == GRACEFUL && came.fired(Rule::LacksSlots), "{came:?}");
 
     let mut scene = switchover(to_b(), &[], &[]);
     assert_eq!(scene.cycle().task, None);
@@ -250,7 +254,7 @@ fn a_switchover_waits_for_the_failover_slots() {
     assert_eq!(scene.cycle().task, GRACEFUL, "it is ready now");
 
     let came = switchover(asked(None, Some("b"), 7), &[], &[]).cycle();
-    assert!(came.task == GRACEFUL && came.fired("PG-572"), "{came:?}");
+    assert!(came.task == GRACEFUL && came.fired(Rule::LacksSlots), "{came:?}");
     // The PostgreSQL of b does not answer, but its record tells.
     let mut scene = switchover(to_b(), &[], &[]).set(|script| {
         script.failover_slots.clear();

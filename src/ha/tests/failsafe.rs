@@ -14,6 +14,7 @@ use hathi_model::observation::ServerStatus;
 use hathi_model::peers::PeerStatus;
 use hathi_model::peers::{FailsafeReply, FailsafeRequest};
 use hathi_model::ports::Promises;
+use hathi_model::rule::Rule;
 use hathi_model::task::{Demotion, Task, TaskKind};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -66,7 +67,7 @@ fn is_demoted(came: &CycleOutcome) -> bool {
 fn every_member_must_accept() {
     let mut scene = cut_off(12_000);
     let came = scene.cycle();
-    assert!(goes_on(&came) && came.fired("HA-154") && came.did(ArmFence), "{came:?}");
+    assert!(goes_on(&came) && came.fired(Rule::FailsafeAccepted) && came.did(ArmFence), "{came:?}");
     let [CallFailsafe(call, _), ..] = came.done.only(like!(CallFailsafe(..)))[..] else {
         panic!("{came:?}")
     };
@@ -87,10 +88,13 @@ fn every_member_must_accept() {
     ];
     for (why, refuses) in refusals {
         let came = cut_off(12_000).set(refuses).cycle();
-        assert!(came.task.is_none() && came.fired("HA-155"), "{why}, the lease lives: {came:?}");
+        assert!(
+            came.task.is_none() && came.fired(Rule::FailsafeRefused),
+            "{why}, the lease lives: {came:?}"
+        );
         assert!(!came.did(ArmFence), "{why}: {came:?}");
         let came = cut_off(24_000).set(refuses).cycle();
-        assert!(is_demoted(&came) && came.fired("HA-153"), "{why}, it ends: {came:?}");
+        assert!(is_demoted(&came) && came.fired(Rule::LeaseEnds), "{why}, it ends: {came:?}");
     }
 }
 
@@ -111,7 +115,7 @@ fn the_promise_outlives_a_frozen_server() {
             script.takes.push((like!(SetSlots(_)), 60_000));
         });
         let came = scene.cycle();
-        assert!(goes_on(&came) && came.fired("PG-261"), "{silent_load}: {came:?}");
+        assert!(goes_on(&came) && came.fired(Rule::SlotsNotUpdated), "{silent_load}: {came:?}");
         let left = scene.lease_left().expect("licensed");
         assert!(left >= 1_300, "{silent_load}: {left} ms are left: {came:?}");
         // The members are asked again in time, and promise again.
@@ -135,7 +139,9 @@ fn the_members_of_the_map_are_asked() {
     for unusable in ["[]", r#"{"b":"http://b:8008/patroni"}"#] {
         let came = with_map(unusable).cycle();
         assert!(
-            !goes_on(&came) && came.fired("HA-156") && !came.did(like!(CallFailsafe(..))),
+            !goes_on(&came)
+                && came.fired(Rule::NoFailsafeMap)
+                && !came.did(like!(CallFailsafe(..))),
             "{came:?}"
         );
     }
@@ -243,7 +249,7 @@ fn the_lock_is_acquired_again_without_a_demotion() {
         script.view.leader = None;
     });
     let came = scene.cycle();
-    assert!(came.task.is_none() && came.did(Renew) && came.fired("HA-305"), "{came:?}");
+    assert!(came.task.is_none() && came.did(Renew) && came.fired(Rule::LockRechecked), "{came:?}");
     assert!(scene.lease().failsafe_until(Millis(1_032_000)).is_none(), "the store's word is back");
 }
 
@@ -256,7 +262,9 @@ fn when_no_member_is_asked() {
     assert!(is_demoted(&ended) && !ended.did(like!(CallFailsafe(..))), "{ended:?}");
     let paused = cut_off(24_000).set(|script| script.settings.pause = true).cycle();
     assert!(
-        !paused.did(like!(CallFailsafe(..))) && paused.task.is_none() && paused.fired("HA-150"),
+        !paused.did(like!(CallFailsafe(..)))
+            && paused.task.is_none()
+            && paused.fired(Rule::OutageInPause),
         "{paused:?}"
     );
 }
@@ -311,7 +319,7 @@ fn a_late_lock_is_not_used() {
     let came = promised(in_failsafe_mode(Scenario::replica()))
         .set(|script| script.view.leader = Some(Leader { name: "a".into(), version: Version(1) }))
         .cycle();
-    assert!(came.did(Release) && came.task.is_none() && came.fired("HA-103"), "{came:?}");
+    assert!(came.did(Release) && came.task.is_none() && came.fired(Rule::Promised), "{came:?}");
 }
 
 /// A member promises nothing from the beginning of its election until the outcome is known. After a lost
@@ -353,14 +361,17 @@ fn no_member_outside_the_map_races() {
             .set(|script| script.view.failsafe = Failsafe::parse(map))
     };
     let came = with(r#"{"b":"http://b:8008/patroni"}"#).cycle();
-    assert!(came.fired("HA-092") && !came.did(Acquire), "{came:?}");
+    assert!(came.fired(Rule::OutsideFailsafe) && !came.did(Acquire), "{came:?}");
     assert!(with(MAP).cycle().did(Acquire));
     assert!(with("{}").cycle().did(Acquire), "an empty map forbids nothing");
     assert!(with("[]").cycle().did(Acquire), "nor one that cannot be read");
     let mut scene = with(r#"{"b":"http://b:8008/patroni"}"#);
     scene.cycle();
     let mut off = scene.set(|script| script.settings.failsafe_mode = false);
-    assert!(off.cycle().fired("HA-092"), "who is cut off does not know yet that it is off");
+    assert!(
+        off.cycle().fired(Rule::OutsideFailsafe),
+        "who is cut off does not know yet that it is off"
+    );
     assert!(off.later(31_600).cycle().did(Acquire));
 }
 
@@ -381,8 +392,8 @@ fn the_map_binds_from_the_first_view_without_the_mode() {
             script.view.failsafe = Failsafe::parse(without_me);
             script.view.leader = None;
         });
-        assert_eq!(scene.cycle().fired("HA-092"), waits, "{was_on} {map_before}");
-        assert!(!scene.later(31_600).cycle().fired("HA-092"));
+        assert_eq!(scene.cycle().fired(Rule::OutsideFailsafe), waits, "{was_on} {map_before}");
+        assert!(!scene.later(31_600).cycle().fired(Rule::OutsideFailsafe));
     }
 }
 
@@ -396,7 +407,7 @@ fn a_restarted_agent_waits_for_silent_members() {
     };
     let mut scene = silent();
     let came = scene.cycle();
-    assert!(came.fired("HA-323") && !came.did(Acquire), "{came:?}");
+    assert!(came.fired(Rule::MayHavePromised) && !came.did(Acquire), "{came:?}");
     assert!(scene.later(31_500).cycle().did(Acquire), "whatever it promised has run out");
     assert!(in_failsafe_mode(Scenario::leaderless()).cycle().did(Acquire), "everybody answers");
     let mut off = silent().set(|script| script.settings.failsafe_mode = false);
@@ -509,7 +520,10 @@ fn a_restarted_candidate_waits_too() {
         let silent = || asked(leader, candidate).set(|script| script.probes.clear());
         let mut scene = silent();
         let came = scene.cycle();
-        assert!(came.fired("HA-323") && !came.did(Acquire), "{leader:?} {candidate:?}: {came:?}");
+        assert!(
+            came.fired(Rule::MayHavePromised) && !came.did(Acquire),
+            "{leader:?} {candidate:?}: {came:?}"
+        );
         assert!(scene.later(31_500).cycle().did(Acquire), "{leader:?} {candidate:?}");
     }
     assert!(asked(None, Some("a")).cycle().did(Acquire), "everybody answers");
@@ -546,7 +560,10 @@ fn a_replica_without_the_dcs() {
     scene.cycle();
     let mut scene = scene.set(|script| script.load = Err(unreachable()));
     let came = scene.cycle();
-    assert!(came.task.is_none() && came.fired("HA-152") && !came.did(like!(Follow(_))), "{came:?}");
+    assert!(
+        came.task.is_none() && came.fired(Rule::StandbyAwaitsDcs) && !came.did(like!(Follow(_))),
+        "{came:?}"
+    );
     assert!(came.did(like!(SetSlots(_))), "{came:?}");
     let mut off = scene.set(|script| script.settings.failsafe_mode = false);
     assert!(!off.cycle().did(like!(SetSlots(_))), "only in failsafe mode");
@@ -603,7 +620,7 @@ fn a_short_outage_costs_nothing_within_the_lease() {
             assert!(other.task.is_none(), "a stale copy shows another: {other:?}");
             let ended = leader(24_000).set(|script| script.load = Err(error.clone())).cycle();
             assert!(is_demoted(&ended), "not a moment longer: {ended:?}");
-            assert!(!ended.fired("HA-063"), "and not as a lost lock: {ended:?}");
+            assert!(!ended.fired(Rule::LockLost), "and not as a lost lock: {ended:?}");
             let mut race = Scenario::leaderless().set(|script| script.acquire = Err(error.clone()));
             let came = race.cycle();
             assert!(came.task.is_none() && came.line.contains("no known outcome"), "{came:?}");
@@ -623,7 +640,10 @@ fn a_restart_continues_by_the_members_promises() {
     };
     let mut scene = restarting(20_000, true);
     let came = scene.cycle();
-    assert!(came.fired("HA-154") && came.did(ArmFence) && !came.did(Cancel), "{came:?}");
+    assert!(
+        came.fired(Rule::FailsafeAccepted) && came.did(ArmFence) && !came.did(Cancel),
+        "{came:?}"
+    );
     assert!(scene.lease_left().is_some_and(|left| left > 28_000), "{:?}", scene.lease_left());
     let refuses =
         |script: &mut crate::tests::harness::TestWorld| drop(script.failsafe_replies.remove("c"));
@@ -631,7 +651,7 @@ fn a_restart_continues_by_the_members_promises() {
     let came = scene.cycle();
     assert!(!came.did(Cancel) && came.again_at.is_some(), "there is time left: {came:?}");
     let came = scene.later(4_000).cycle();
-    assert!(came.fired("HA-163") && came.did(Cancel), "{came:?}");
+    assert!(came.fired(Rule::TaskStopped) && came.did(Cancel), "{came:?}");
     // The lease is valid and only unconfirmed, so no row may be lost. (INV-31)
     assert!(came.did(like!(Stop(Fast, _))) && !came.did(like!(Stop(Immediate, _))), "{came:?}");
     let came = restarting(29_000, true).set(refuses).cycle();

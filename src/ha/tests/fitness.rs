@@ -5,6 +5,7 @@ use crate::tests::harness::{Scenario, TestWorld, replica_at};
 use hathi_dcs::{Fitness, History, Unfit};
 use hathi_model::observation::ServerStatus;
 use hathi_model::peers::PeerStatus;
+use hathi_model::rule::Rule;
 use hathi_model::settings::ConfigSource;
 
 fn published(scene: &Scenario) -> Fitness {
@@ -52,7 +53,7 @@ fn an_unfit_member_is_better_than_none() {
     let mut scene = race_with(replica_at(1000))
         .set(|it| it.settings.failover_priority = 5)
         .remember(|it| it.detach.health.fitness = Unfit::DiskSpace.into());
-    assert!(scene.cycle().fired("HA-972"));
+    assert!(scene.cycle().fired(Rule::PeerIsFitter));
     let came = scene.later(5_001).cycle();
     assert!(came.did(Acquire), "c had its time: {came:?}");
 }
@@ -70,7 +71,7 @@ fn only_an_operator_promotes_a_member_with_another_collation() {
             .set(|it| it.view.failover = Some(request))
             .remember(|it| it.detach.health.fitness = Unfit::Collation.into())
             .cycle();
-        assert_eq!((came.did(Acquire), came.fired("HA-975")), (leads, !leads), "{came:?}");
+        assert_eq!((came.did(Acquire), came.fired(Rule::Unfit)), (leads, !leads), "{came:?}");
     }
 }
 
@@ -83,7 +84,7 @@ fn a_second_cycle_must_confirm_a_loss_of_wal() {
     });
     for is_published in [false, true] {
         let came = scene.cycle();
-        assert!(came.fired("HA-371"), "{came:?}");
+        assert!(came.fired(Rule::IneligibleData), "{came:?}");
         assert_eq!(published(&scene).has(Unfit::Ineligible), is_published);
     }
 }

@@ -8,6 +8,7 @@ use hathi_dcs::{DcsError, Failover, Leader, Lsn, MemberName, Role, Stored, Timel
 use hathi_model::command::MemberCommand;
 use hathi_model::command::RestartConditions;
 use hathi_model::observation::{ControlState, DataDirContent, ServerStatus};
+use hathi_model::rule::Rule;
 use hathi_model::settings::SynchronousMode;
 use hathi_model::task::{ReinitReason, Task, TaskKind};
 use hathi_model::upstream::{LocalEnd, SourceHistory, TimelineEnd};
@@ -119,7 +120,7 @@ fn a_silent_candidate_does_not_use_up_the_lease() {
         script.settings.failsafe_mode = false;
     });
     let mut scene = scene.takes(like!(WriteStatus(_)), 22_500).takes(like!(ProbePeers), 2_000);
-    assert!(scene.cycle().fired("HA-070"));
+    assert!(scene.cycle().fired(Rule::Switchover));
     // With a ttl of 30 s the demotion begins 5 s before the end of the lease.
     assert_eq!(scene.lease_left(), Some(5_000));
 }
@@ -171,7 +172,7 @@ fn irreversible_steps_need_a_recent_observation() {
         assert_ne!(kind(&came), Some(wanted), "{what}: old, and the world changed: {came:?}");
         if !slow(LoadView) {
             assert!(
-                came.fired("HA-325") && came.again_at == Some(scene_.now()),
+                came.fired(Rule::OldObservation) && came.again_at == Some(scene_.now()),
                 "{what}: {came:?}"
             );
         }
@@ -189,7 +190,7 @@ fn removing_data_needs_a_recent_observation() {
         "{came:?}"
     );
     let came = check(slow()).meanwhile(like!(AskHistory(_)), led_by_c).cycle();
-    assert!(came.task.is_none() && came.fired("HA-325"), "{came:?}");
+    assert!(came.task.is_none() && came.fired(Rule::OldObservation), "{came:?}");
 }
 
 /// A member does not request the leader lock by a state of PostgreSQL from before a slow answer of the DCS. A
@@ -204,7 +205,7 @@ fn acquiring_the_lock_needs_a_recent_observation() {
     };
     assert!(slow(|_| ()).cycle().did(Acquire));
     let came = slow(is_silent).cycle();
-    assert!(!came.did(Acquire) && came.fired("HA-085"), "{came:?}");
+    assert!(!came.did(Acquire) && came.fired(Rule::NotRunning), "{came:?}");
 
     // In pause the former primary requests the leader lock again, unless it is no primary any more.
     let paused = |change: fn(&mut TestWorld)| {
@@ -219,9 +220,9 @@ fn acquiring_the_lock_needs_a_recent_observation() {
     };
     assert!(paused(|_| ()).did(Acquire));
     let came = paused(is_silent);
-    assert!(!came.did(Acquire) && came.fired("HA-325"), "{came:?}");
+    assert!(!came.did(Acquire) && came.fired(Rule::OldObservation), "{came:?}");
     let came = paused(|script| script.load = Err(crate::tests::harness::unreachable()));
-    assert!(!came.did(Acquire) && came.fired("HA-325"), "{came:?}");
+    assert!(!came.did(Acquire) && came.fired(Rule::OldObservation), "{came:?}");
 }
 
 /// Proves INV-12: a primary that stood still while it acquired the lock leaves `/sync` to a later leader.
@@ -259,7 +260,7 @@ fn releasing_the_lock_needs_a_recent_observation() {
     };
     assert!(slow(|_| ()).did(Release));
     let came = slow(is_up);
-    assert!(!came.did(Release) && came.fired("HA-325"), "{came:?}");
+    assert!(!came.did(Release) && came.fired(Rule::OldObservation), "{came:?}");
 }
 
 /// An operator's restart of a primary in pause is not done if there is another leader meanwhile.
@@ -278,7 +279,7 @@ fn a_restart_needs_a_recent_observation() {
     };
     assert!(kind(&slow(|_| ())).is_some_and(|kind| kind == TaskKind::Restart { primary: true }));
     let came = slow(led_by_c);
-    assert!(came.task.is_none() && came.fired("HA-325"), "{came:?}");
+    assert!(came.task.is_none() && came.fired(Rule::OldObservation), "{came:?}");
 }
 
 /// A lease that ended while the cycle waited is not renewed.
@@ -304,19 +305,22 @@ fn a_lock_that_comes_back_late_is_released() {
         scene.meanwhile(like!(Release), led_by_c)
     };
     let came = given_up().cycle();
-    assert!(came.fired("HA-326") && came.did(Release) && !came.did(Renew), "{came:?}");
+    assert!(came.fired(Rule::StaleLock) && came.did(Release) && !came.did(Renew), "{came:?}");
     assert!(came.line.ends_with("following a leader (c)"), "{came:?}");
     let came = given_up().set(|script| script.meanwhile.clear()).cycle();
-    assert!(came.fired("HA-326") && came.task.is_none(), "the store did not hear of it: {came:?}");
+    assert!(
+        came.fired(Rule::StaleLock) && came.task.is_none(),
+        "the store did not hear of it: {came:?}"
+    );
 
     let mut scene = given_up();
     scene
         .loop_state
         .on_task_started(&Task::Demote(hathi_model::task::Demotion::Graceful), scene.now());
-    assert!(scene.cycle().fired("HA-326"), "also while the demotion runs");
+    assert!(scene.cycle().fired(Rule::StaleLock), "also while the demotion runs");
 
     let mut scene = given_up().set(|script| script.settings.pause = true);
-    assert!(scene.cycle().fired("HA-326"), "also in pause");
+    assert!(scene.cycle().fired(Rule::StaleLock), "also in pause");
 
     let came = given_up().set(is_up).cycle();
     assert!(!came.did(Release), "a primary may need it: {came:?}");
@@ -335,7 +339,7 @@ fn a_lock_that_comes_back_late_is_released() {
     }
     // An agent that just started does not know what it released before.
     let came = Scenario::leader().later(40_000).cycle();
-    assert!(!came.fired("HA-326") && came.did(Renew), "{came:?}");
+    assert!(!came.fired(Rule::StaleLock) && came.did(Renew), "{came:?}");
 }
 
 /// Proves INV-5: a step of a cycle that begins before the guard's deadline also ends before it.

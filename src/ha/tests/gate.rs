@@ -5,6 +5,7 @@ use crate::tests::harness::{Scenario, TestWorld, down, replica_at, running};
 use hathi_dcs::{Failover, History, Lsn, Role, Stored, SyncState, Timeline, Version};
 use hathi_model::observation::{ControlState, DataDirContent, DivergedData, ServerStatus, WalEnd};
 use hathi_model::peers::PeerStatus;
+use hathi_model::rule::Rule;
 use hathi_model::settings::SynchronousMode;
 use hathi_model::task::{Demotion, Task};
 
@@ -143,7 +144,7 @@ fn a_member_that_began_a_later_timeline_does_not_run_without_it() {
     };
     assert!(race("b").did(Acquire), "check_timeline is off");
     let came = race("a");
-    assert!(came.fired("HA-371") && !came.did(Acquire), "{came:?}");
+    assert!(came.fired(Rule::IneligibleData) && !came.did(Acquire), "{came:?}");
 }
 
 /// A deposed primary that held the lock again for a moment does not bar the last leader.

@@ -11,6 +11,7 @@ use hathi_dcs::{Lsn, Millis, Role, SystemId, Timeline};
 use hathi_model::event::{Event, LoopExit};
 use hathi_model::observation::ServerStatus;
 use hathi_model::peers::PeerStatus;
+use hathi_model::rule::Rule;
 
 /// The steps of a leader's cycle add up. The rest of the lease is for the members' promise or the demotion,
 /// and no further step begins.
@@ -40,7 +41,7 @@ fn a_cycle_ends_when_its_time_is_up() {
         assert_eq!(came.did(like!(WriteHistory(_))), goes_on, "{what} takes {ms}: {came:?}");
         assert_eq!(came.did(like!(WriteMember(_))), goes_on, "not even its record: {came:?}");
         if !goes_on {
-            assert!(came.fired("HA-304") && came.again_at.is_some(), "{came:?}");
+            assert!(came.fired(Rule::LeaseDeadline) && came.again_at.is_some(), "{came:?}");
             assert_eq!(came.did(failsafe), what == "failsafe", "{came:?}");
         }
         assert!(came.task.is_none(), "the next turn decides: {came:?}");
@@ -141,7 +142,7 @@ fn the_race_ends_with_the_first_answer_that_decides() {
         script.probes.insert("b", PeerStatus { in_recovery: false, ..replica_at(1000) });
     });
     let came = primary.cycle_at_once().expect("nobody waits for c");
-    assert!(came.fired("HA-095") && !came.did(Acquire), "{came:?}");
+    assert!(came.fired(Rule::PeerIsPrimary) && !came.did(Acquire), "{came:?}");
     let mut ahead = Scenario::leaderless().set(silent);
     ahead = ahead.set(|script| {
         script.probes.insert("b", replica_at(2000));
@@ -160,11 +161,11 @@ fn every_cycle_observes_again() {
     let mut scene = Scenario::replica();
     assert!(scene.cycle().line.contains("a secondary"));
     let mut scene = scene.set(|script| crate::tests::harness::down(&mut script.pg));
-    assert!(scene.cycle().fired("HA-041"), "nobody told it that the server died");
+    assert!(scene.cycle().fired(Rule::Crashed), "nobody told it that the server died");
     let mut scene = scene.set(|script| {
         script.pg = Scenario::leader().facts().1;
     });
-    assert!(scene.cycle().fired("HA-065"), "and now it is a primary");
+    assert!(scene.cycle().fired(Rule::PrimaryWithoutLock), "and now it is a primary");
 }
 
 /// A setting may be overridden (`ALTER SYSTEM`, on PostgreSQL 13). Then a standby is restarted twice for it,

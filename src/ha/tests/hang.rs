@@ -5,6 +5,7 @@ use crate::tests::harness::{Scenario, TestWorld, control, running_task};
 use hathi_dcs::{Failover, MemberName, State, Stored, Version};
 use hathi_model::effects::StopProgress;
 use hathi_model::observation::{ControlState, HangStatus, ServerStatus};
+use hathi_model::rule::Rule;
 use hathi_model::task::{Demotion, Task, TaskKind, TaskOutcome};
 
 fn silent_for(silent_ms: u64, primary_start_timeout: u32) -> Scenario {
@@ -131,7 +132,7 @@ fn a_failover_has_limits_and_a_switchover_needs_an_answer() {
     let came = silent_for(3_000, 300).set(ask(None)).cycle();
     assert_eq!(came.task, Some(Task::Demote(Demotion::Graceful)), "{came:?}");
     let came = silent_for(3_000, 300).set(ask(Some("a"))).cycle();
-    assert!(came.task.is_none() && came.fired("HA-472"), "{came:?}");
+    assert!(came.task.is_none() && came.fired(Rule::NoCleanStop), "{came:?}");
 }
 
 /// A standby that comes up during a restart in place does not end it.
@@ -154,5 +155,5 @@ fn a_restart_that_has_succeeded_is_not_given_up() {
     let came = silent_for(0, 0).set(|script| script.pg.state = State::Starting).cycle();
     assert!(came.task.is_none(), "{came:?}");
     let came = silent_for(30_000, 0).set(|script| script.pg.state = State::Starting).cycle();
-    assert!(came.fired("HA-470"), "{came:?}");
+    assert!(came.fired(Rule::Hung), "{came:?}");
 }

@@ -32,6 +32,7 @@ use hathi_model::observation::{
 use hathi_model::peers::{FailsafeReply, FailsafeRequest, PeerStatus, Probe, Promise};
 use hathi_model::ports::*;
 use hathi_model::restore::{RestoreCheck, RestoreTarget};
+use hathi_model::rule::Rule;
 use hathi_model::slots::{SlotFiles, SlotPlan, UnprovenSlots};
 use hathi_model::status::LoopStatus;
 use hathi_model::task::{RestoreWork, Task, TaskOutcome};
@@ -146,14 +147,14 @@ pub struct CycleOutcome {
     pub task: Option<Task>,
     pub exit: bool,
     pub again_at: Option<Millis>,
-    pub rules: Vec<&'static str>,
+    pub rules: Vec<Rule>,
     /// The words of each of the rules.
     pub reasons: Vec<String>,
     pub done: Vec<Effect>,
 }
 
 impl CycleOutcome {
-    pub fn fired(&self, rule: &str) -> bool {
+    pub fn fired(&self, rule: Rule) -> bool {
         self.rules.contains(&rule)
     }
 

@@ -13,6 +13,7 @@ use hathi_model::command::{MemberCommand, RestartConditions};
 use hathi_model::effects::{StartMode, StopMode};
 use hathi_model::event::LoopExit;
 use hathi_model::observation::{ControlData, ControlState, DataDirContent, ServerStatus};
+use hathi_model::rule::Rule;
 use hathi_model::task::{Demotion, ReinitReason, Task, TaskKind, TaskOutcome, TaskReport};
 use hathi_model::upstream::{FollowChange, TimelineEnd, Upstream};
 
@@ -187,7 +188,7 @@ fn a_promotion_ends_with_a_checkpoint() {
         let came = scene.cycle();
         let warning = r#""checkpoint_after_promote":false"#;
         let warns = came.done.publishes(warning);
-        assert_eq!((came.fired("PG-065"), warns), (is_due, is_due), "{came:?}");
+        assert_eq!((came.fired(Rule::PromotionCheckpoint), warns), (is_due, is_due), "{came:?}");
     }
 }
 

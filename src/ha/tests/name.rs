@@ -5,6 +5,7 @@ use crate::tests::effect::*;
 use crate::tests::harness::{ME, Scenario, TestWorld, down, running, running_task, unreachable};
 use hathi_dcs::{AgentId, History, Leader, Lsn, Role, Stored, SyncState, Timeline, Version};
 use hathi_model::observation::{DataDirContent, ServerStatus, WalEnd};
+use hathi_model::rule::Rule;
 use hathi_model::settings::SynchronousMode;
 use hathi_model::task::{Demotion, Task, TaskKind};
 
@@ -80,7 +81,7 @@ fn an_agent_whose_name_is_taken_stays_out() {
     let came =
         Scenario::replica().set(twin_writes("replica")).set(|it| it.settings.pause = true).cycle();
     assert!(
-        came.task.is_none() && came.fired("HA-441") && !came.did(like!(WriteMember(_))),
+        came.task.is_none() && came.fired(Rule::NameTaken) && !came.did(like!(WriteMember(_))),
         "{came:?}"
     );
 }
@@ -108,14 +109,14 @@ fn a_record_that_stays_is_replaced_when_its_agent_is_silent() {
         script.settings.member_records_stay = true;
         script.probes.insert(ME, crate::tests::harness::replica_at(1));
     });
-    assert!(scene.cycle().fired("HA-441"));
+    assert!(scene.cycle().fired(Rule::NameTaken));
     let mut scene = scene.later(TTL_MS);
-    assert!(scene.cycle().fired("HA-441"), "it answers");
+    assert!(scene.cycle().fired(Rule::NameTaken), "it answers");
     let mut scene = scene.set(|script| script.probes.clear());
     let came = scene.cycle();
-    assert!(!came.fired("HA-441") && came.did(like!(WriteMember(_))), "{came:?}");
+    assert!(!came.fired(Rule::NameTaken) && came.did(like!(WriteMember(_))), "{came:?}");
     let came = scene.set(twin_writes("replica")).cycle();
-    assert!(came.fired("HA-441"), "the same record is back: {came:?}");
+    assert!(came.fired(Rule::NameTaken), "the same record is back: {came:?}");
 }
 
 #[test]
@@ -124,7 +125,7 @@ fn a_lock_that_was_not_asked_for_needs_proof() {
     newcomer.cycle();
     let mut newcomer = newcomer.set(lock_has_my_name).later(TTL_MS - 1);
     let came = newcomer.cycle();
-    assert!(came.fired("HA-442") && came.task.is_none() && !came.did(Renew), "{came:?}");
+    assert!(came.fired(Rule::UnprovenLock) && came.task.is_none() && !came.did(Renew), "{came:?}");
     assert!(newcomer.later(1).cycle().did(Renew), "no other agent has written the record");
 
     for (case, has_record, role, records_stay, is_mine) in [
@@ -140,7 +141,11 @@ fn a_lock_that_was_not_asked_for_needs_proof() {
             (script.pg.role, script.settings.member_records_stay) = (role, records_stay);
         });
         let came = scene.cycle();
-        assert_eq!((came.did(Renew), came.fired("HA-442")), (is_mine, !is_mine), "{case}");
+        assert_eq!(
+            (came.did(Renew), came.fired(Rule::UnprovenLock)),
+            (is_mine, !is_mine),
+            "{case}"
+        );
     }
 }
 
@@ -209,7 +214,11 @@ fn a_vacant_name_is_taken_when_no_commit_depends_on_it() {
             script.view.sync = Some(Stored { value, version: Version(3) });
         });
         let came = scene.cycle();
-        assert_eq!((came.task.is_some(), came.fired("HA-443")), (takes_it, !takes_it), "{case}");
+        assert_eq!(
+            (came.task.is_some(), came.fired(Rule::NameVacant)),
+            (takes_it, !takes_it),
+            "{case}"
+        );
     }
 }
 

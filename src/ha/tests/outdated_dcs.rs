@@ -7,6 +7,7 @@ use hathi_dcs::{
 };
 use hathi_model::observation::{DataDirContent, ServerStatus};
 use hathi_model::peers::PeerStatus;
+use hathi_model::rule::Rule;
 use hathi_model::settings::{FastFailoverMode, SynchronousMode};
 use hathi_model::task::{Demotion, Task};
 
@@ -126,7 +127,7 @@ fn old_records_elect_no_standby_even_after_a_restart_of_its_agent() {
     assert!(came.did(Release) && came.task.is_none(), "{came:?}");
     let mut scene = scene.set(|script| script.view.leader = None);
     let came = scene.cycle();
-    assert!(came.fired("HA-454") && !came.did(Acquire), "{came:?}");
+    assert!(came.fired(Rule::OutdatedElection) && !came.did(Acquire), "{came:?}");
     let problem = scene.loop_state.records.problem().unwrap();
     assert!(problem.what.contains("c has timeline 2"), "{problem:?}");
     let mut scene = scene.set(|script| {
@@ -148,7 +149,7 @@ fn a_member_that_was_away_believes_a_report() {
                 script.heartbeats.insert("b", Default::default());
             })
             .cycle();
-        assert_eq!(came.fired("HA-454"), !leads, "{came:?}");
+        assert_eq!(came.fired(Rule::OutdatedElection), !leads, "{came:?}");
     }
 }
 
@@ -176,7 +177,11 @@ fn a_member_that_was_away_gives_the_others_time_to_report() {
         }
         let mut scene = scene.set(|script| script.view.leader = None);
         let came = scene.cycle();
-        assert_eq!((came.fired("HA-451"), came.did(Acquire)), (waits, !waits), "{case}: {came:?}");
+        assert_eq!(
+            (came.fired(Rule::DcsOutdated), came.did(Acquire)),
+            (waits, !waits),
+            "{case}: {came:?}"
+        );
         assert!(!waits || scene.later(21_000).cycle().did(Acquire), "{case}: the wait ends");
     }
 }
@@ -192,7 +197,7 @@ fn a_member_that_has_seen_data_creates_a_cluster_only_when_asked() {
         .remember(|state| *state = Default::default())
         .set(|script| script.view = ClusterView::default());
     let came = scene.cycle();
-    assert!(came.fired("HA-456") && !came.did(like!(WriteInitialize(..))), "{came:?}");
+    assert!(came.fired(Rule::NoPermit) && !came.did(like!(WriteInitialize(..))), "{came:?}");
     assert!(scene.loop_state.records.problem().is_some());
     let came = scene.set(|script| script.pg.storage.creation.has_permit = true).cycle();
     assert!(came.did(like!(WriteInitialize(..))), "{came:?}");

@@ -9,6 +9,7 @@ use hathi_dcs::{
     Version,
 };
 use hathi_model::observation::{ControlState, DataDirContent, ServerStatus};
+use hathi_model::rule::Rule;
 use hathi_model::task::{Demotion, Task, TaskKind};
 use hathi_model::upstream::FollowChange;
 use serde_json::{Map, json};
@@ -36,7 +37,10 @@ fn a_silent_server_keeps_its_lock() {
         script.pg.is_primary = false;
     });
     let came = { quiet }.cycle();
-    assert!(came.fired("HA-017") && !came.did(Release) && came.task.is_none(), "{came:?}");
+    assert!(
+        came.fired(Rule::Unresponsive) && !came.did(Release) && came.task.is_none(),
+        "{came:?}"
+    );
 }
 
 /// A candidate that an operator named in pause does not take the leader lock while its server does not
@@ -53,7 +57,7 @@ fn a_silent_candidate_acquires_no_lock() {
     let came = asked()
         .set(|script| script.pg.server = ServerStatus::Unresponsive("timed out".into()))
         .cycle();
-    assert!(came.fired("HA-085") && !came.did(Acquire), "{came:?}");
+    assert!(came.fired(Rule::NotRunning) && !came.did(Acquire), "{came:?}");
 }
 
 fn lost(scene: Scenario) -> Scenario {
@@ -133,9 +137,9 @@ fn the_owner_of_the_lock_in_pause() {
         assert!(alone(empty).did(Acquire), "{empty:?}");
     }
     let foreign = alone(Some("1234567890123"));
-    assert!(!foreign.did(Acquire) && foreign.fired("HA-086"), "{foreign:?}");
+    assert!(!foreign.did(Acquire) && foreign.fired(Rule::OtherCluster), "{foreign:?}");
     let standby = paused(Scenario::leaderless()).cycle();
-    assert!(!standby.did(Acquire) && standby.fired("HA-088"), "{standby:?}");
+    assert!(!standby.did(Acquire) && standby.fired(Rule::NoElectionInPause), "{standby:?}");
 }
 
 /// The primary that takes the lock again restores what is missing.
@@ -233,9 +237,9 @@ fn data_of_another_cluster() {
         script.pg.system_id = SystemId::parse("1234567890123");
     };
     let came = paused(Scenario::leader()).set(foreign).cycle();
-    assert!(came.fired("HA-037") && came.did(Release) && left_alone(&came), "{came:?}");
+    assert!(came.fired(Rule::OtherCluster) && came.did(Release) && left_alone(&came), "{came:?}");
     let came = paused(Scenario::replica()).set(foreign).cycle();
-    assert!(came.fired("HA-037") && left_alone(&came), "{came:?}");
+    assert!(came.fired(Rule::OtherCluster) && left_alone(&came), "{came:?}");
 }
 
 /// Only to a named candidate, and nothing scheduled.
@@ -276,9 +280,9 @@ fn the_named_candidate_is_promoted_in_pause() {
         .cycle();
     assert!(!tagged.did(Acquire), "{tagged:?}");
     let other = with(Scenario::leaderless(), asks(Some("b"), Some("c"))).cycle();
-    assert!(!other.did(Acquire) && other.fired("HA-075"), "{other:?}");
+    assert!(!other.did(Acquire) && other.fired(Rule::RequestedCandidate), "{other:?}");
     let nobody = with(Scenario::leaderless(), asks(Some("b"), None)).cycle();
-    assert!(!nobody.did(Acquire) && nobody.fired("HA-075"), "{nobody:?}");
+    assert!(!nobody.did(Acquire) && nobody.fired(Rule::RequestedCandidate), "{nobody:?}");
     let waits = with(primary(Scenario::leaderless()), asks(None, Some("c"))).cycle();
     assert!(!waits.did(Acquire), "a primary leaves it to the candidate: {waits:?}");
     let gone = with(primary(Scenario::leaderless()), asks(None, Some("x"))).cycle();
@@ -296,7 +300,7 @@ fn an_unfinished_promotion_goes_on_in_pause() {
         })
     };
     let came = scene().cycle();
-    assert!(!came.did(Release) && came.fired("HA-061"), "{came:?}");
+    assert!(!came.did(Release) && came.fired(Rule::PromotionInPause), "{came:?}");
     assert!(came.task.is_some_and(|task| task.kind() == TaskKind::Promote));
 }
 
@@ -331,7 +335,7 @@ fn following_in_pause() {
     assert!(came.did(Follow(Some("b"))) && came.task.is_none(), "{came:?}");
     let beside =
         paused(primary(Scenario::replica())).set(|script| script.pg.role = Role::Replica).cycle();
-    assert!(beside.did(SetRole(Role::Primary)) && beside.fired("HA-134"), "{beside:?}");
+    assert!(beside.did(SetRole(Role::Primary)) && beside.fired(Rule::Paused), "{beside:?}");
 }
 
 /// The callbacks hear of a promotion by hand when the member has the leader lock, and not before.
@@ -413,7 +417,7 @@ fn the_first_cycle_after_a_pause() {
         .set(|script| script.settings.pause = false)
         .remember(|loop_state| loop_state.rewind = RewindState::NotNeeded);
     let came = scene.cycle();
-    assert!(came.fired("HA-138") && came.did(Renew) && came.did(ArmFence), "{came:?}");
+    assert!(came.fired(Rule::PauseEnded) && came.did(Renew) && came.did(ArmFence), "{came:?}");
     assert!(came.task.is_none() && !scene.loop_state.get::<bool>("pause/was_paused"), "{came:?}");
     let mut replica =
         paused(Scenario::replica()).set(|script| script.follow = FollowChange::Reload);

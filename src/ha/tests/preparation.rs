@@ -18,6 +18,7 @@ use hathi_model::command::{
 };
 use hathi_model::effects::StartMode;
 use hathi_model::observation::{ServerStatus, WalSender};
+use hathi_model::rule::Rule;
 use hathi_model::settings::SynchronousMode;
 use hathi_model::task::{Demotion, Task, TaskOutcome};
 use std::sync::Arc;
@@ -134,7 +135,7 @@ fn a_switchover_waits_for_the_replay() {
     let at = scene.view().failover.and_then(|stored| stored.value.scheduled_at);
     assert!(at.is_some_and(|at| at.timestamp_millis() > WALL + 44_000), "{came:?}");
     let (scene, came) = cycle_after(scene, 500);
-    assert!(came.fired("HA-821") && !came.did(like!(WriteFailover(_))), "{came:?}");
+    assert!(came.fired(Rule::SwitchoverWaits) && !came.did(like!(WriteFailover(_))), "{came:?}");
     let (scene, came) = cycle_after(scene.set(catch_up), 500);
     assert!(came.task.is_none() && came.did(WriteFailover(TO_B)), "it is due again: {came:?}");
     // Clients go on writing, which must not restart the wait.
@@ -147,7 +148,7 @@ fn a_backlog_that_stays_refuses_the_switchover() {
     let (scene, _) = cycle_after(asked(with_backlogs(40 * MB, 0), TO_B), 0);
     let (scene, _) = cycle_after(scene, 25_000);
     let (scene, came) = cycle_after(scene, 20_000);
-    assert!(came.task.is_none() && came.fired("HA-822"), "{came:?}");
+    assert!(came.task.is_none() && came.fired(Rule::CatchUpTimedOut), "{came:?}");
     let steps =
         [like!(WriteMember(record) if record.contains("refusal")), like!(WriteFailover("{}"))];
     assert!(came.done.has_in_order(&steps), "{came:?}");
@@ -265,7 +266,7 @@ fn a_restart_waits_in_the_cycles() {
     let scene = scene.set(|script| drop(script.pg.replication.senders.remove(0)));
     let (scene, came) = cycle_after(scene, 500);
     let gives_up_b = came.did(like!(WriteSync(record, _) if record.contains(r#"standby":"c""#)));
-    assert!(came.task.is_none() && came.fired("HA-828") && gives_up_b, "{came:?}");
+    assert!(came.task.is_none() && came.fired(Rule::RestartWaits) && gives_up_b, "{came:?}");
     let (scene, came) = cycle_after(scene.set(catch_up), 500);
     assert_eq!(came.task, Some(Task::Restart { how: StartMode::AsPrimary, timeout_ms: 7_000 }));
     assert_eq!(scene.loop_state.restart_wait, None);
@@ -335,7 +336,7 @@ fn the_last_standby_asks_for_a_checkpoint() {
             script.view.members[1].data.preparation =
                 Some(Preparation { checkpoint_after, ..Preparation::default() });
         });
-        assert_eq!(scene.cycle().fired("HA-829"), expected, "{position}");
+        assert_eq!(scene.cycle().fired(Rule::RestartCheckpoint), expected, "{position}");
     }
 }
 

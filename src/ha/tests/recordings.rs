@@ -9,6 +9,7 @@ use crate::tests::harness::*;
 use chrono::DateTime;
 use hathi_dcs::{DcsError, Role, State};
 use hathi_model::decision::{DecisionEntry, LockState, Reason};
+use hathi_model::rule::Rule;
 use hathi_model::task::{TaskKind, TaskOutcome, TaskReport};
 
 fn text(scene: &Scenario) -> String {
@@ -104,7 +105,7 @@ fn decision(number: u64, line: &str) -> DecisionEntry {
         role: Role::Primary,
         state: State::Running,
         line: line.into(),
-        reasons: vec![Reason::new("HA-062", format!("turn {number}"))],
+        reasons: vec![Reason::new(Rule::Race, format!("turn {number}"))],
         started: None,
         exit: None,
         recording: None,

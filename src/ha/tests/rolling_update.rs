@@ -4,6 +4,7 @@ use crate::tests::effect::*;
 use crate::tests::harness::{Scenario, replica_at};
 use hathi_dcs::ClusterView;
 use hathi_model::peers::PeerStatus;
+use hathi_model::rule::Rule;
 use std::sync::Arc;
 
 /// The leader b is gone, and a is at 1000. The letters are the revisions of a, b and c; `-` is none.
@@ -45,7 +46,7 @@ fn among_equals_an_updated_member_leads() {
     let came = race("112", replica_at(1000)).set(|it| it.settings.failover_priority = 5).cycle();
     assert!(came.did(Acquire), "a priority counts more: {came:?}");
     let mut scene = race("112", replica_at(1000));
-    assert!(scene.cycle().fired("HA-474"));
+    assert!(scene.cycle().fired(Rule::PeerIsUpdated));
     let came = scene.later(1_000).cycle();
     assert!(came.did(Acquire), "c had its time: {came:?}");
 }

@@ -6,6 +6,7 @@ use crate::tests::harness::running_task;
 use crate::tests::harness::{Scenario, control, down, member, standby, unreachable};
 use hathi_dcs::{DcsError, Expect, Failover, Lsn, Millis, Role, State, Stored, Timeline, Version};
 use hathi_model::observation::{ControlState, DataDirContent, ServerStatus, StandbyStatus};
+use hathi_model::rule::Rule;
 use hathi_model::settings::SynchronousMode;
 use hathi_model::task::{Demotion, Task, TaskKind, TaskOutcome};
 use hathi_model::upstream::FollowChange;
@@ -109,7 +110,7 @@ fn the_lease_counts_from_before_the_request() {
 fn a_renewal_without_an_answer() {
     let silent = |scene: Scenario| scene.set(|script| script.renew = Err(unreachable()));
     let came = silent(Scenario::crashed_leader()).cycle();
-    assert!(came.fired("HA-064"), "{came:?}");
+    assert!(came.fired(Rule::LockNotRenewed), "{came:?}");
     assert!(!matches!(came.task, Some(Task::StartAsPrimary { .. } | Task::Demote(_))), "{came:?}");
     let came = silent(Scenario::leader()).cycle();
     assert!(came.task.is_none() && came.line.contains("the leader with the lock"), "{came:?}");
@@ -165,7 +166,7 @@ fn the_race_can_be_configured_to_wait() {
     let patient = |scene: Scenario| scene.set(|script| script.settings.primary_race_backoff = 30);
     let mut scene = patient(Scenario::leaderless());
     let came = scene.cycle();
-    assert!(!came.did(Acquire) && came.fired("CFG-420"), "{came:?}");
+    assert!(!came.did(Acquire) && came.fired(Rule::RaceBackoff), "{came:?}");
     assert_eq!(came.again_at, Some(Millis(1_010_000)), "a whole loop_wait first");
     // WAL still arrives after the loss of the leader: a second at a time.
     let mut scene = scene.later(10_000).set(|script| script.pg.server = standby(2_000));
@@ -195,10 +196,10 @@ fn the_race_can_be_configured_to_wait() {
             .set(|script| script.view.failover = Some(Stored { value, version: Version(1) }))
     };
     let came = asked(value.clone()).cycle();
-    assert!(came.did(Acquire) && !came.fired("CFG-420"), "{came:?}");
+    assert!(came.did(Acquire) && !came.fired(Rule::RaceBackoff), "{came:?}");
     let later = crate::tests::harness::WALL + 60_000;
     value.scheduled_at = chrono::DateTime::from_timestamp_millis(later).map(|at| at.fixed_offset());
-    assert!(asked(value).cycle().fired("CFG-420"), "the switchover is not due yet");
+    assert!(asked(value).cycle().fired(Rule::RaceBackoff), "the switchover is not due yet");
     let primary = patient(Scenario::leaderless()).set(|script| {
         script.pg.server = ServerStatus::Primary { timeline: Timeline(1), lsn: Lsn(1000) };
         script.pg.is_primary = true;
@@ -248,7 +249,7 @@ fn after_a_rewind_it_waits_for_a_leader() {
                 .remember(move |loop_state| loop_state.rewind = state)
         };
         let came = dead(Scenario::leaderless()).cycle();
-        assert!(came.task.is_none() && came.fired("HA-315"), "{state:?}: {came:?}");
+        assert!(came.task.is_none() && came.fired(Rule::AwaitsLeader), "{state:?}: {came:?}");
         let came = dead(Scenario::replica()).cycle();
         assert!(matches!(came.task, Some(Task::Follow { upstream: Some(_), .. })), "{came:?}");
     }
@@ -271,9 +272,9 @@ fn a_standby_that_does_not_stream_checks_again() {
             loop_state.set("follower/leader_timeline", Timeline(1));
             loop_state.set("follower/checked_at", Millis(999_000));
         });
-    assert!(!scene.cycle().fired("PG-147"), "asked a moment ago");
+    assert!(!scene.cycle().fired(Rule::TimelineHistory), "asked a moment ago");
     let mut scene = scene.later(5_000);
-    assert!(scene.cycle().fired("PG-147"));
+    assert!(scene.cycle().fired(Rule::TimelineHistory));
 }
 
 fn created(member_state: &str) -> Scenario {
@@ -385,7 +386,7 @@ fn a_short_ttl_is_agreed_on() {
     assert!(!came.did(like!(AllowShortTtl(_))), "nobody wants it");
     let mut scene = Scenario::replica().set(short);
     let came = scene.cycle();
-    assert!(came.did(AllowShortTtl(true)) && came.fired("HA-324"), "{came:?}");
+    assert!(came.did(AllowShortTtl(true)) && came.fired(Rule::ShortTtl), "{came:?}");
     assert!(came.done.publishes(r#""short_ttl":true"#), "{:?}", came.done);
     assert!(!scene.cycle().did(like!(AllowShortTtl(_))), "once");
     // A Patroni member joins.
@@ -403,15 +404,15 @@ fn a_short_ttl_is_agreed_on() {
 fn a_slow_stop_is_reported() {
     // A ttl of 30 s leaves 5 s from the demotion to the end. The last 2.5 of them are for an immediate stop.
     let stops = |ms: Option<u64>| Scenario::leader().set(move |script| script.pg.fast_stop_ms = ms);
-    assert!(!stops(None).cycle().fired("HA-321"));
-    assert!(!stops(Some(2_500)).cycle().fired("HA-321"));
+    assert!(!stops(None).cycle().fired(Rule::SlowStop));
+    assert!(!stops(Some(2_500)).cycle().fired(Rule::SlowStop));
     let mut scene = stops(Some(4_000));
-    assert!(scene.cycle().fired("HA-321"));
-    assert!(!scene.cycle().fired("HA-321"), "once");
+    assert!(scene.cycle().fired(Rule::SlowStop));
+    assert!(!scene.cycle().fired(Rule::SlowStop), "once");
     let mut scene = scene.set(|script| script.settings.timing.ttl = 48);
-    assert!(!scene.cycle().fired("HA-321"), "as it was told");
+    assert!(!scene.cycle().fired(Rule::SlowStop), "as it was told");
     let mut scene = scene.set(|script| script.pg.fast_stop_ms = Some(9_000));
-    assert!(scene.cycle().fired("HA-321"), "another value");
+    assert!(scene.cycle().fired(Rule::SlowStop), "another value");
 }
 
 /// A disk that hangs costs a primary its role if another member can take over, and a standby its place in the
@@ -427,19 +428,19 @@ fn a_dead_disk() {
     let mut scene = stalls(Scenario::leader(), 15_000, 15_000);
     let came = scene.cycle();
     assert_eq!(came.task, Some(Task::Demote(Demotion::LostLock)), "{came:?}");
-    assert!(came.fired("HA-314") && !came.did(Release), "the key runs out: {came:?}");
+    assert!(came.fired(Rule::DiskUnresponsive) && !came.did(Release), "the key runs out: {came:?}");
     assert_eq!(scene.lease_left(), None, "nobody prolongs it");
     for (ms, timeout) in [(14_999, 15_000), (60_000, 0), (0, 15_000)] {
         assert!(stalls(Scenario::leader(), ms, timeout).cycle().task.is_none(), "{ms} {timeout}");
     }
     let alone = stalls(Scenario::leader(), 60_000, 15_000).set(|script| script.probes.clear());
     let came = { alone }.cycle();
-    assert!(came.task.is_none() && came.fired("HA-076"), "there is nobody: {came:?}");
+    assert!(came.task.is_none() && came.fired(Rule::NoSuccessor), "there is nobody: {came:?}");
     let paused =
         stalls(Scenario::leader(), 60_000, 15_000).set(|script| script.settings.pause = true);
     assert!({ paused }.cycle().task.is_none());
     let came = stalls(Scenario::leaderless(), 60_000, 15_000).cycle();
-    assert!(came.fired("HA-314") && !came.did(Acquire), "{came:?}");
+    assert!(came.fired(Rule::DiskUnresponsive) && !came.did(Acquire), "{came:?}");
 }
 
 /// A standby whose WAL is gone reports it, and is copied again if that is configured.
@@ -456,7 +457,7 @@ fn a_standby_whose_wal_is_gone() {
             .remember(|loop_state| loop_state.rewind = RewindState::Check)
     };
     let came = stuck(false, 1_001).cycle();
-    assert!(came.fired("HA-316") && came.task.is_none(), "{came:?}");
+    assert!(came.fired(Rule::WalIsGone) && came.task.is_none(), "{came:?}");
     assert!(came.line.contains("reinitialize me"), "{came:?}");
     let came = stuck(true, 1_001).cycle();
     assert!(matches!(came.task, Some(Task::Reinitialize { .. })), "{came:?}");
@@ -490,7 +491,7 @@ fn a_stream_of_another_history_ends() {
         })
         .set(|script| script.follow = FollowChange::Reload);
     let came = scene.cycle();
-    assert!(came.fired("PG-147") && came.did(Follow(None)), "{came:?}");
+    assert!(came.fired(Rule::TimelineHistory) && came.did(Follow(None)), "{came:?}");
     assert!(came.line.contains("reinitialize me") && came.task.is_none(), "{came:?}");
     let mut scene = scene
         .remember(|loop_state| {

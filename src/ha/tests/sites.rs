@@ -10,6 +10,7 @@ use hathi_dcs::{Deadline, Failover, Lsn, Millis, Stored, Version};
 use hathi_model::command::SwitchoverRequest;
 use hathi_model::effects::WalReceivers;
 use hathi_model::peers::PeerStatus;
+use hathi_model::rule::Rule;
 use hathi_model::settings::CrossSiteMode::{LocalOnly, PreferLocal, PreferRemote, RemoteOnly};
 use hathi_model::settings::SynchronousMode::{Priority, Quorum};
 use hathi_model::task::Task;
@@ -61,7 +62,7 @@ fn among_equals_the_current_site_leads() {
         assert_eq!(came.did(Acquire), wins, "{sites} {c:?}: {came:?}");
     }
     let mut scene = race("yxx", replica_at(1000));
-    assert!(scene.cycle().fired("HA-404"));
+    assert!(scene.cycle().fired(Rule::PeerHasBetterSite));
     let came = scene.later(31_000).cycle();
     assert!(came.did(Acquire), "c had a ttl: {came:?}");
 }
@@ -90,7 +91,7 @@ fn a_leader_hands_over_to_the_requested_site_only() {
         })
     };
     let came = asked(None).cycle();
-    assert!(came.task.is_none() && came.fired("HA-070"), "{came:?}");
+    assert!(came.task.is_none() && came.fired(Rule::Switchover), "{came:?}");
     assert!(
         came.did(like!(WriteStatus(json) if json.contains(r#""current_site":"x""#))),
         "{came:?}"

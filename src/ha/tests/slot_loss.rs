@@ -7,6 +7,7 @@ use hathi_dcs::{Failover, Lsn, Role, Stored, Timeline, Version};
 use hathi_model::observation::{ConsumerPosition, ServerStatus};
 use hathi_model::operation::Operations;
 use hathi_model::problem::ProblemKind;
+use hathi_model::rule::Rule;
 use hathi_model::settings::{PermanentSlot, RemotePrimary};
 use hathi_model::slots::{LogicalSlot, Slot};
 use hathi_model::task::{Demotion, Task};
@@ -109,7 +110,11 @@ fn a_consumer_that_is_ahead_loses_its_slot() {
         assert!(!records(&scene.cycle(), "lost"));
         let mut scene = scene.set(at(Some(requested)));
         let came = scene.cycle();
-        assert_eq!([records(&came, "lost"), came.fired("HA-590")], [is_lost; 2], "{came:?}");
+        assert_eq!(
+            [records(&came, "lost"), came.fired(Rule::ConsumerIsAhead)],
+            [is_lost; 2],
+            "{came:?}"
+        );
         let mut scene = declared(scene, Some("accepted"), Some(cdc()));
         assert!(records(&scene.cycle(), "kept"), "the operator's word ends the loss");
         let came = declared(scene, Some("kept"), Some(cdc())).cycle();
@@ -165,7 +170,7 @@ fn a_declared_slot_is_a_failover_slot() {
 fn no_slot_is_created_without_the_dcs() {
     let mut scene = declared(super::failsafe::cut_off(12_000), None, None);
     let came = scene.cycle();
-    assert!(came.fired("HA-154") && !creates(&came), "{came:?}");
+    assert!(came.fired(Rule::FailsafeAccepted) && !creates(&came), "{came:?}");
 }
 
 /// After a conflict the change is made again, on the records of the other writer.
@@ -255,7 +260,7 @@ fn a_switchover_does_not_lose_a_declared_slot() {
     let mut scene = scene.later(10_000);
     scene.hold_lease();
     let came = scene.cycle();
-    assert!(came.task.is_none() && came.fired("PG-941"), "{came:?}");
+    assert!(came.task.is_none() && came.fired(Rule::LacksDeclaredSlots), "{came:?}");
     assert!(came.did(like!(WriteFailover(_))), "the request is deleted: {came:?}");
 
     let scene = declared(Scenario::replica(), Some("kept"), None).set(publish);

@@ -4,6 +4,7 @@ use crate::rules::slots;
 use crate::tests::effect::*;
 use crate::tests::harness::{CycleOutcome, Scenario, TestWorld, running, standby};
 use hathi_dcs::{Lsn, Timeline};
+use hathi_model::rule::Rule;
 use hathi_model::settings::{IgnoredSlot, PermanentSlot};
 use hathi_model::slots::{LogicalSlot, Slot};
 use hathi_model::task::Task;
@@ -112,7 +113,7 @@ fn a_leader_creates_and_publishes() {
 fn slots_that_cannot_be_created() {
     let taken = json!({"b": {"database": "app", "plugin": "pgoutput"}});
     let came = with_slots(Scenario::leader(), taken).cycle();
-    assert!(came.fired("PG-271") && !came.did(like!(KeepLogical("b", ..))), "{came:?}");
+    assert!(came.fired(Rule::SlotConflict) && !came.did(like!(KeepLogical("b", ..))), "{came:?}");
     let mut scene = with_slots(Scenario::leader(), both()).set(|script| {
         let mut other = logical("cdc", 1);
         other.logical.as_mut().unwrap().database = "another".into();
@@ -242,7 +243,7 @@ fn unknown_slots_have_a_grace_period() {
     assert!(scene(0).cycle().did(DropSlot("old")), "no grace period");
     let mut scene = scene(600);
     let came = scene.cycle();
-    assert!(came.fired("PG-456") && !came.did(ANY_DROP), "{came:?}");
+    assert!(came.fired(Rule::UnknownSlot) && !came.did(ANY_DROP), "{came:?}");
     assert_eq!(scene.loop_state.slots.unknown_names().len(), 1);
     let read = |scene: Scenario, active: bool| {
         scene.set(|script| script.pg.slots.iter_mut().for_each(|slot| slot.active = active))
@@ -256,7 +257,7 @@ fn unknown_slots_have_a_grace_period() {
     let mut scene = scene.set(|script| {
         script.pg.slots.retain(|slot| slot.name != "old");
     });
-    assert!(!scene.cycle().fired("PG-456"));
+    assert!(!scene.cycle().fired(Rule::UnknownSlot));
     assert!(scene.loop_state.slots.unknown_names().is_empty());
 }
 
@@ -388,7 +389,7 @@ fn useless_copies_become_rare() {
             }
             Some(_) => panic!("{came:?}"),
             None => {
-                assert!(came.fired("PG-273"), "it is said: {came:?}");
+                assert!(came.fired(Rule::UnusableSlotCopy), "it is said: {came:?}");
                 waited += 1;
             }
         }
@@ -673,7 +674,7 @@ fn a_standby_restarts_once_for_slots_that_appear_one_by_one() {
             script.settings.slots.extend(names.clone().map(|name| (name, slot.clone())));
             script.view.status.slots = [("cdc".to_owned(), Lsn(1))].into();
         });
-        assert!(turn(&mut scene).fired("PG-996"));
+        assert!(turn(&mut scene).fired(Rule::AwaitsLeadersSlots));
         let mut scene = scene.later(later_ms).set(|script| {
             script
                 .view

@@ -3,6 +3,7 @@
 use crate::tests::effect::*;
 use crate::tests::harness::{CycleOutcome, Scenario, TestWorld};
 use hathi_dcs::Lsn;
+use hathi_model::rule::Rule;
 use hathi_model::settings::PermanentSlot;
 use hathi_model::slots::{LogicalSlot, RowRelease, Slot};
 use hathi_model::task::Task;
@@ -121,9 +122,9 @@ fn a_promotion_warns_of_a_slot_that_is_not_safe() {
         scene.cycle()
     };
     let came = promoted(None);
-    assert!(came.task == Some(Task::Promote) && came.fired("PG-274"), "{came:?}");
+    assert!(came.task == Some(Task::Promote) && came.fired(Rule::UnsafeSlots), "{came:?}");
     let came = promoted(Some("b"));
-    assert!(came.task == Some(Task::Promote) && !came.fired("PG-274"), "{came:?}");
+    assert!(came.task == Some(Task::Promote) && !came.fired(Rule::UnsafeSlots), "{came:?}");
 }
 
 /// A standby says that it is about to restart, and restarts when no other one says so.
@@ -144,7 +145,7 @@ fn a_standby_announces_that_it_copies_slots() {
     scene.cycle();
     let mut scene = scene.set(|script| script.view.members[2].data.copies_slots = true);
     let came = scene.cycle();
-    assert!(came.task.is_none() && came.fired("PG-458"), "{came:?}");
+    assert!(came.task.is_none() && came.fired(Rule::AwaitsSlotCopy), "{came:?}");
     assert!(scene.loop_state.slot_maintenance.announces_copy);
     let mut scene = scene.set(|script| script.view.members[2].data.copies_slots = false);
     assert!(copies(&scene.cycle()));

@@ -13,6 +13,7 @@ use hathi_model::observation::{
     ControlState, DataDirContent, Observation, ServerStatus, StandbyStatus,
 };
 use hathi_model::peers::PeerStatus;
+use hathi_model::rule::Rule;
 use hathi_model::settings::RemotePrimary;
 use hathi_model::task::{Demotion, Task, TaskKind};
 use hathi_model::upstream::{FollowChange, LocalEnd, SourceHistory, TimelineEnd};
@@ -135,7 +136,7 @@ fn the_others_cascade() {
         })
         .cycle();
     assert_eq!(came.line, "continue following the old known standby leader");
-    assert!(!came.did(like!(Follow(_))) && came.fired("HA-111"), "{came:?}");
+    assert!(!came.did(like!(Follow(_))) && came.fired(Rule::NoLeaderAddress), "{came:?}");
 
     let nofailover =
         |script: &mut crate::tests::harness::TestWorld| script.settings.nofailover = true;
@@ -197,7 +198,7 @@ fn without_the_section_it_is_promoted() {
     scene.cycle();
     let mut scene = scene.set(|script| script.settings.standby_cluster = None);
     let came = scene.cycle();
-    assert!(!came.fired("HA-080") && !came.did(Release), "{came:?}");
+    assert!(!came.fired(Rule::Race) && !came.did(Release), "{came:?}");
     assert_eq!(kind(came.task.as_ref()), Some(TaskKind::Promote), "{came:?}");
     // No election here has used this `/sync` record. The members that it names have precedence.
     let mut scene = leader();
@@ -209,7 +210,10 @@ fn without_the_section_it_is_promoted() {
         script.view.sync = Some(Stored { value, version: Version(7) });
     });
     let came = scene.cycle();
-    assert!(came.fired("HA-099") && came.did(Release) && came.task.is_none(), "{came:?}");
+    assert!(
+        came.fired(Rule::SyncForPromotion) && came.did(Release) && came.task.is_none(),
+        "{came:?}"
+    );
 
     let mut scene = leader();
     scene.cycle();
@@ -233,7 +237,7 @@ fn a_promoted_cluster_without_a_leader_leaves_the_remote_primary() {
         script.follow = FollowChange::Reload;
     });
     let came = scene.cycle();
-    assert!(came.fired("HA-113") && came.did(like!(Follow(_))), "{came:?}");
+    assert!(came.fired(Rule::ClusterPromoted) && came.did(like!(Follow(_))), "{came:?}");
 
     let came = Scenario::leaderless()
         .set(|script| {
@@ -277,7 +281,7 @@ fn the_remote_member_moved_on() {
         })
     };
     let came = stuck().set(|script| script.remote = Some(Ok(history(2, &[(1, 1000)])))).cycle();
-    assert!(came.fired("HA-114") && came.did(AskHistory("remote_member")), "{came:?}");
+    assert!(came.fired(Rule::RemotePromoted) && came.did(AskHistory("remote_member")), "{came:?}");
     assert!(came.task.is_none(), "it was not past the switch: {came:?}");
     let came = stuck().set(|script| script.remote = Some(Ok(history(2, &[(1, 400)])))).cycle();
     let task = came.task.expect("a rewind");
@@ -287,7 +291,10 @@ fn the_remote_member_moved_on() {
     );
     let late = SourceHistory { checkpoint_timeline: Some(Timeline(1)), ..history(2, &[(1, 400)]) };
     let came = stuck().set(|script| script.remote = Some(Ok(late))).cycle();
-    assert!(came.task.is_none() && came.fired("PG-154"), "not before its checkpoint: {came:?}");
+    assert!(
+        came.task.is_none() && came.fired(Rule::AwaitsCheckpoint),
+        "not before its checkpoint: {came:?}"
+    );
     let came = stuck().set(|script| script.next_history = false).cycle();
     assert!(!came.did(like!(AskHistory(_))), "{came:?}");
     let streaming = leader().set(|script| script.next_history = true).cycle();
@@ -447,9 +454,12 @@ fn a_named_standby_leader_in_pause() {
         .remember(|loop_state| loop_state.rewind = RewindState::Check)
         .set(|script| script.source = Ok(history(2, &[(1, 500)])));
     let came = diverged.cycle();
-    assert!(came.did(Acquire) && came.task.is_none() && came.fired("HA-134"), "{came:?}");
+    assert!(came.did(Acquire) && came.task.is_none() && came.fired(Rule::Paused), "{came:?}");
     let came = leader().set(asked).cycle();
-    assert!(came.task.is_none() && !came.fired("HA-061") && !came.did(Release), "{came:?}");
+    assert!(
+        came.task.is_none() && !came.fired(Rule::PromotionInPause) && !came.did(Release),
+        "{came:?}"
+    );
 }
 
 /// In pause the standby leader keeps the lock and may change its upstream by a reload. No server is
@@ -571,7 +581,7 @@ fn the_history_of_the_primary_cluster_is_removed() {
         script.view.history = History::parse(r#"[[1,100,"r","t","a"],[2,200,"r","t","a"]]"#);
     };
     let came = leader().set(former).cycle();
-    assert!(came.fired("HA-117") && came.did(WriteHistory("[]")), "{came:?}");
+    assert!(came.fired(Rule::PrimaryRecords) && came.did(WriteHistory("[]")), "{came:?}");
     let catching_up = leader().set(former).set(|script| {
         script.pg.server = ServerStatus::Standby(StandbyStatus {
             timeline: Timeline(1),
@@ -590,7 +600,7 @@ fn the_history_of_the_primary_cluster_is_removed() {
         script.view.sync = Some(hathi_dcs::Stored { value, version: Version(7) });
     };
     let came = leader().set(confirmed).cycle();
-    assert!(came.fired("HA-117") && came.did(like!(DeleteSync(_))), "{came:?}");
+    assert!(came.fired(Rule::PrimaryRecords) && came.did(like!(DeleteSync(_))), "{came:?}");
     let paused = leader().set(confirmed).set(|script| script.settings.pause = true);
     for mut scene in [paused, replica().set(confirmed)] {
         assert!(!scene.cycle().did(like!(DeleteSync(_))));
@@ -603,7 +613,7 @@ fn the_history_of_the_primary_cluster_is_removed() {
 fn a_leader_that_cannot_follow_gives_way() {
     let parted = || leader().remember(|loop_state| loop_state.rewind = RewindState::OtherHistory);
     let came = parted().cycle();
-    assert!(came.fired("PG-147") && came.did(Release), "{came:?}");
+    assert!(came.fired(Rule::TimelineHistory) && came.did(Release), "{came:?}");
     let mut again =
         parted().remember(|loop_state| loop_state.set("leader/has_handed_over_lock", true));
     assert!(!again.cycle().did(Release), "nobody was better");

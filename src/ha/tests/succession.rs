@@ -9,6 +9,7 @@ use hathi_dcs::{Failover, Failsafe, Lsn, Stored, Timeline, Version};
 use hathi_model::heartbeat::{Detachment, Heartbeat};
 use hathi_model::observation::{ServerStatus, SynchronousCommit};
 use hathi_model::peers::PeerStatus;
+use hathi_model::rule::Rule;
 use hathi_model::settings::SynchronousMode;
 use hathi_model::settings::SynchronousMode::{Priority, Quorum};
 
@@ -48,10 +49,13 @@ fn a_member_outside_sync_leads_if_the_voter_may_not() {
             .set(forbid_c)
             .set(|script| drop(script.heartbeats.insert("c", Heartbeat::default())));
         let came = race(&mut attached);
-        assert!(came.fired("HA-411") && !came.did(Acquire), "{mode:?}: {came:?}");
+        assert!(came.fired(Rule::NotDetached) && !came.did(Acquire), "{mode:?}: {came:?}");
     }
     let came = race(&mut after_death(Priority, &["c"], 0, 900));
-    assert!(came.fired("HA-094") && !came.did(Acquire), "the voter goes first: {came:?}");
+    assert!(
+        came.fired(Rule::NotSynchronous) && !came.did(Acquire),
+        "the voter goes first: {came:?}"
+    );
 }
 
 /// Under a record without voters, the former primary must say that it has stopped.
@@ -88,7 +92,7 @@ fn the_lag_binds_only_where_sync_proves_nothing() {
         .set(far)
         .set(|script| script.view.sync = Some(recorded("a", &[], 0, 7)));
     let came = restored.cycle();
-    assert!(came.fired("HA-095") && !came.did(Acquire), "it has lost its own WAL: {came:?}");
+    assert!(came.fired(Rule::Lags) && !came.did(Acquire), "it has lost its own WAL: {came:?}");
 }
 
 /// The leader is at 1000, and its only voter at `flushed`.
@@ -175,7 +179,7 @@ fn a_candidate_fetches_what_a_voter_has_more() {
         .set(forbid_c)
         .set(|script| script.follow = hathi_model::upstream::FollowChange::Reload);
     let came = race(&mut scene);
-    assert!(came.fired("HA-462") && !came.did(Acquire), "{came:?}");
+    assert!(came.fired(Rule::FetchingWal) && !came.did(Acquire), "{came:?}");
     let mut scene = scene.set(|script| script.pg.server = crate::tests::harness::standby(1200));
     assert!(scene.cycle().did(Acquire));
 }
@@ -199,7 +203,7 @@ fn a_candidate_fetches_no_wal_of_another_history() {
             (source.timeline, source.ends) = (Timeline(2), vec![end]);
         });
         let came = race(&mut scene);
-        assert_eq!(came.fired("HA-462"), fetches, "{came:?}");
+        assert_eq!(came.fired(Rule::FetchingWal), fetches, "{came:?}");
     }
 }
 
@@ -247,7 +251,7 @@ fn a_primary_that_has_just_started_keeps_its_voters() {
             script.pg.replication.names = names.into();
             script.pg.state_since = script.now;
         });
-        assert!(scene.cycle().fired("HA-200"));
+        assert!(scene.cycle().fired(Rule::AwaitsStandbys));
         assert_eq!(records(&scene), (Some(recorded("a", &["b"], 0, 7).value), names.into()));
         let mut scene = scene.later(10_000);
         scene.cycle();
@@ -263,7 +267,7 @@ fn voters_stay_while_all_records_are_written_again() {
         script.pg.replication.names = "b".into();
         script.view.members.clear();
     });
-    assert!(scene.cycle().fired("HA-200"));
+    assert!(scene.cycle().fired(Rule::AwaitsStandbys));
     assert_eq!(records(&scene).0, Some(recorded("a", &["b"], 0, 7).value));
 }
 
@@ -276,7 +280,7 @@ fn a_better_member_that_does_not_lead_is_passed_over_after_a_ttl() {
         assert!(!scene.cycle().did(Acquire), "the other one gets a last chance");
     }
     let came = scene.cycle();
-    assert!(came.fired("HA-466") && came.did(Acquire), "{came:?}");
+    assert!(came.fired(Rule::PreferenceExpired) && came.did(Acquire), "{came:?}");
     let mut scene = after_death(Quorum, &["a", "c"], 1, 1200);
     assert!(!race(&mut scene).did(Acquire));
     let mut scene = scene.later(30_001);

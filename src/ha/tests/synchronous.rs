@@ -8,6 +8,7 @@ use crate::tests::effect::*;
 use crate::tests::harness::{CycleOutcome, Scenario, member, replica_at, running};
 use hathi_dcs::{Expect, Failover, Leader, Lsn, Stored, SyncState, Timeline, Version};
 use hathi_model::observation::{ServerStatus, WalSender};
+use hathi_model::rule::Rule;
 use hathi_model::settings::SynchronousMode;
 use hathi_model::settings::SynchronousMode::{Priority, Quorum};
 use hathi_model::task::Task;
@@ -86,7 +87,10 @@ fn the_passes_go_on_after_a_promotion() {
         })
         .remember(|loop_state| loop_state.set("sync/promoted_at", now));
     let came = scene.cycle();
-    assert!(written(&came).is_empty() && came.fired("HA-200"), "nobody is there yet: {came:?}");
+    assert!(
+        written(&came).is_empty() && came.fired(Rule::AwaitsStandbys),
+        "nobody is there yet: {came:?}"
+    );
     let again = came.again_at.expect("it looks again").since(now);
     assert!(again <= 500, "in {again} ms");
 
@@ -96,7 +100,7 @@ fn the_passes_go_on_after_a_promotion() {
     });
     let came = scene.cycle();
     assert_eq!(records(&scene).1, "ANY 1 (b)", "{came:?}");
-    assert!(came.fired("HA-098"), "the record follows in the same turn: {came:?}");
+    assert!(came.fired(Rule::SyncWritten), "the record follows in the same turn: {came:?}");
 
     let mut scene = scene.later(500).set(|script| {
         let mut both = streaming(&[("b", 1000), ("c", 1000)]);
@@ -151,7 +155,7 @@ fn a_new_primary_does_not_wait_for_removed_members() {
             .remember(|loop_state| loop_state.set("sync/promoted_at", now));
         let came = scene.cycle();
         if waits {
-            assert!(written(&came).is_empty() && came.fired("HA-200"), "{came:?}");
+            assert!(written(&came).is_empty() && came.fired(Rule::AwaitsStandbys), "{came:?}");
         } else {
             let [record, names] = written(&came)[..] else { panic!("{came:?}") };
             assert!(ANY_SYNC(record) && names == SetSyncNames(Some("")), "{came:?}");
@@ -182,7 +186,7 @@ fn a_primary_without_standbys_stands_alone() {
         })
     };
     let came = { alone() }.cycle();
-    assert!(came.fired("HA-094") && !came.did(Acquire), "{came:?}");
+    assert!(came.fired(Rule::NotSynchronous) && !came.did(Acquire), "{came:?}");
     let mut scene = alone().set(|script| {
         let candidate = Failover { candidate: Some("a".into()), ..Failover::default() };
         script.view.failover = Some(Stored { value: candidate, version: Version(3) });
@@ -207,7 +211,7 @@ fn an_invalid_input_changes_nothing() {
         });
         let before = records(&scene);
         let came = scene.cycle();
-        assert!(came.fired("HA-212") && written(&came).is_empty(), "{came:?}");
+        assert!(came.fired(Rule::TooManyMembers) && written(&came).is_empty(), "{came:?}");
         assert_eq!(records(&scene), before);
         assert!(came.line.starts_with("no action. I am (a), the leader"), "{came:?}");
     }
@@ -224,7 +228,7 @@ fn a_pass_ends_in_time_and_is_found_again() {
     });
     let came = scene.cycle();
     assert_eq!(written(&came), [SetSyncNames(Some("ANY 1 (b,c)"))], "{came:?}");
-    assert!(came.fired("HA-213"), "{came:?}");
+    assert!(came.fired(Rule::SyncPostponed), "{came:?}");
     assert!(came.again_at.is_some_and(|at| at.since(scene.now()) <= 200), "{came:?}");
     let mut scene = scene.set(|script| script.takes.clear());
     let came = scene.cycle();
@@ -237,7 +241,10 @@ fn a_pass_ends_in_time_and_is_found_again() {
         script.sync = Err(crate::tests::harness::unreachable());
     });
     let came = scene.cycle();
-    assert!(written(&came).len() == 1 && came.fired("HA-213"), "no names after it: {came:?}");
+    assert!(
+        written(&came).len() == 1 && came.fired(Rule::SyncPostponed),
+        "no names after it: {came:?}"
+    );
     assert_eq!(records(&scene).1, "b");
     let mut scene = scene.set(|script| script.sync = Ok(()));
     assert_eq!(written(&scene.cycle()).len(), 2);
@@ -291,11 +298,11 @@ fn strict_mode_keeps_the_last_voters() {
         (Quorum, &["b", "c"][..], 0, "ANY 2 (b,c)"),
     ] {
         let came = { strict(mode, &[], voters, quorum, names) }.cycle();
-        assert!(written(&came).is_empty() && came.fired("HA-400"), "{names}: {came:?}");
+        assert!(written(&came).is_empty() && came.fired(Rule::CommitsWait), "{names}: {came:?}");
     }
     for (mode, names, with_c) in [(Priority, "b", "c"), (Quorum, "ANY 1 (b)", "ANY 1 (c)")] {
         let mut replaced = strict(mode, &[("c", 1000)], &["b"], 0, names);
-        assert!(!replaced.cycle().fired("HA-400"));
+        assert!(!replaced.cycle().fired(Rule::CommitsWait));
         assert_eq!(records(&replaced).1, with_c);
 
         let copying = strict(mode, &[], &["b"], 0, names).set(|script| {
@@ -348,7 +355,7 @@ fn unproven_names_give_no_voters() {
             });
             let came = scene.cycle();
             assert_eq!(records(&scene), (alone.clone(), names.into()), "{came:?}");
-            assert!(came.fired("HA-430") && came.again_at.is_some(), "{came:?}");
+            assert!(came.fired(Rule::UnprovenNames) && came.again_at.is_some(), "{came:?}");
             assert!(written(&scene.cycle()).is_empty(), "it only waits");
 
             let mut scene = scene.set(|script| {
@@ -387,7 +394,7 @@ fn a_promotion_does_not_rely_on_unproven_names() {
         let came = scene.cycle();
         assert_eq!(records(&scene).0, Some(recorded("a", voters, 0, 0).value), "{came:?}");
         assert_eq!(came.task == Some(Task::Promote), promotes, "{came:?}");
-        assert_eq!(came.fired("HA-431"), is_unproven, "{came:?}");
+        assert_eq!(came.fired(Rule::AwaitsProof), is_unproven, "{came:?}");
     }
 }
 
@@ -416,7 +423,7 @@ fn a_refused_write_is_repeated_in_the_same_cycle() {
     let mut scene = shrinking().set(|script| script.sync_conflicts = 2);
     let came = scene.cycle();
     assert_eq!(written(&came).len(), 2, "not for ever: {came:?}");
-    assert!(came.fired("HA-213"), "{came:?}");
+    assert!(came.fired(Rule::SyncPostponed), "{came:?}");
     assert_eq!(records(&scene).1, "b", "and nothing after it");
     let again = came.again_at.expect("the next turn").since(scene.now());
     assert!(again <= 500, "in {again} ms");

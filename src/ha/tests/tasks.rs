@@ -6,6 +6,7 @@ use crate::tests::harness::{Scenario, control, down, replica_at};
 use hathi_dcs::{DcsError, Leader, Lsn, Millis, Role, State, Timeline, Version};
 use hathi_model::effects::{CloneMethod, PgError, StartMode, StartOutcome, StopProgress};
 use hathi_model::observation::{ControlState, UnfinishedRewind};
+use hathi_model::rule::Rule;
 use hathi_model::task::{Demotion, ReinitReason, Task, TaskKind, TaskOutcome};
 use hathi_model::upstream::Upstream;
 
@@ -66,7 +67,10 @@ fn a_crash_recovery_that_takes_too_long() {
     assert!(!came.did(Cancel), "nobody can take over: {came:?}");
     let mut late = scene(700_000);
     let came = late.cycle();
-    assert!(came.did(Cancel) && came.fired("HA-160") && !came.did(Release), "{came:?}");
+    assert!(
+        came.did(Cancel) && came.fired(Rule::RecoveryTimedOut) && !came.did(Release),
+        "{came:?}"
+    );
     // The leader lock is released when the child process is gone, not before. (INV-23)
     late.loop_state.task = None;
     let came = late.cycle();

@@ -7,6 +7,7 @@ use crate::tests::effect::*;
 use crate::tests::harness::{CycleOutcome, Scenario, control, down, standby};
 use hathi_dcs::{ClusterView, History, Lsn, MemberName, Role, Timeline};
 use hathi_model::observation::{ControlState, Observation, ServerStatus, StandbyStatus};
+use hathi_model::rule::Rule;
 use hathi_model::task::Task;
 use hathi_model::upstream::{LocalEnd, SourceHistory, TimelineEnd};
 
@@ -84,7 +85,10 @@ fn a_timeline_that_another_one_began() {
         (false, Some("c"), 3, "b"),
     ] {
         let came = back(was_primary, from, there, began);
-        assert!(copied(&came) && came.fired("PG-147"), "{from:?} {there} {began}: {came:?}");
+        assert!(
+            copied(&came) && came.fired(Rule::TimelineHistory),
+            "{from:?} {there} {began}: {came:?}"
+        );
     }
     for (from, there, began) in [
         (Some("b"), 2, "b"),

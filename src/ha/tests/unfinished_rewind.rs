@@ -7,6 +7,7 @@ use crate::tests::harness::{CycleOutcome, Scenario, control, down, unreachable};
 use hathi_dcs::{Leader, Lsn, Millis, State, Timeline, Version};
 use hathi_model::effects::PgError;
 use hathi_model::observation::{ControlState, ServerStatus, UnfinishedRewind};
+use hathi_model::rule::Rule;
 use hathi_model::settings::RemotePrimary;
 use hathi_model::task::{ReinitReason, Task};
 use hathi_model::upstream::{FollowChange, LocalEnd, SourceHistory, TimelineEnd};
@@ -56,11 +57,11 @@ fn is_copied(came: &CycleOutcome) -> bool {
 fn a_half_written_directory_is_rewound_again_or_copied() {
     let again = half_written(Scenario::replica()).cycle();
     assert!(matches!(again.task, Some(Task::Rewind { stop_first: false, .. })), "{again:?}");
-    assert!(again.fired("HA-350"), "{again:?}");
+    assert!(again.fired(Rule::UnfinishedRewind), "{again:?}");
     let three_times = half_written(Scenario::replica())
         .remember(|loop_state| loop_state.rewind = RewindState::Failed)
         .cycle();
-    assert!(is_copied(&three_times) && three_times.fired("PG-160"), "{three_times:?}");
+    assert!(is_copied(&three_times) && three_times.fired(Rule::NoRewind), "{three_times:?}");
     let next_leader = half_written(Scenario::replica())
         .set(|script| {
             script.view.leader = Some(Leader { name: "c".into(), version: Version(2) });
@@ -155,10 +156,10 @@ fn starting(stalls_ms: u64) -> Scenario {
 fn a_start_without_progress_leads_to_a_decision() {
     let busy =
         on_timeline_2(starting(59_999)).set(|script| script.pg.state_since = Millis(0)).cycle();
-    assert!(busy.task.is_none() && !busy.fired("HA-351"), "{busy:?}");
+    assert!(busy.task.is_none() && !busy.fired(Rule::StartStuck), "{busy:?}");
     let stuck = on_timeline_2(starting(60_000)).cycle();
     assert!(matches!(stuck.task, Some(Task::Rewind { stop_first: true, .. })), "{stuck:?}");
-    assert!(stuck.fired("HA-351"), "{stuck:?}");
+    assert!(stuck.fired(Rule::StartStuck), "{stuck:?}");
     let other_upstream =
         starting(60_000).set(|script| script.follow = FollowChange::Reload).cycle();
     assert!(other_upstream.did(Follow(Some("b"))), "{other_upstream:?}");
@@ -190,6 +191,6 @@ fn a_start_that_waits_for_removed_wal() {
             .cycle();
         let copied =
             matches!(came.task, Some(Task::Reinitialize { why: ReinitReason::WalIsGone, .. }));
-        assert!(came.fired("HA-316") && copied == wanted, "{came:?}");
+        assert!(came.fired(Rule::WalIsGone) && copied == wanted, "{came:?}");
     }
 }

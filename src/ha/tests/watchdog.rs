@@ -3,6 +3,7 @@
 use crate::tests::effect::*;
 use crate::tests::harness::*;
 use hathi_model::observation::{ControlState, DataDirContent};
+use hathi_model::rule::Rule;
 use hathi_model::task::{Demotion, Task};
 
 fn bad() -> Option<String> {
@@ -23,7 +24,10 @@ fn armed_before_a_promotion_or_no_promotion() {
         script.bad_watchdog = bad();
     });
     let came = scene.cycle();
-    assert!(came.fired("HA-100") && came.did(Release) && came.task.is_none(), "{came:?}");
+    assert!(
+        came.fired(Rule::WatchdogFailed) && came.did(Release) && came.task.is_none(),
+        "{came:?}"
+    );
     assert_eq!(came.line, "Not promoting self because watchdog could not be activated");
     assert!(scene.loop_state.get::<Option<serde_json::Value>>("election/released_at").is_some());
 }
@@ -40,7 +44,7 @@ fn a_primary_without_the_required_one_is_demoted() {
 #[test]
 fn without_the_required_one_there_is_no_race() {
     let came = Scenario::leaderless().set(|script| script.bad_watchdog = bad()).cycle();
-    assert!(came.fired("HA-091") && !came.did(Acquire) && came.task.is_none(), "{came:?}");
+    assert!(came.fired(Rule::CannotFence) && !came.did(Acquire) && came.task.is_none(), "{came:?}");
 }
 
 /// Only a confirmed renewal keeps the watchdog alive, with the moment up to which the lease is confirmed.
@@ -81,7 +85,7 @@ fn disabled_when_nothing_can_be_written() {
         .set(|script| down(&mut script.pg))
         .remember(|loop_state| loop_state.recovery.is_start_pending = true)
         .cycle();
-    assert!(came.fired("HA-054") && came.did(WatchdogOff), "{came:?}");
+    assert!(came.fired(Rule::StartFailed) && came.did(WatchdogOff), "{came:?}");
 }
 
 /// A crashed primary that starts in place stays watched.

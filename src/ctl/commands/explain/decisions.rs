@@ -74,35 +74,40 @@ fn explain_lock(
     let has_held = format!("has held the leader lock since {}", local_time(since));
     let (is_leader, rule, why) = match lock_of(decision) {
         (LockState::Mine, _) => match decision.role.as_str() {
-            "primary" => (true, "HA-062", format!("is the leader: it {has_held}")),
+            "primary" => (true, "is_leader", format!("is the leader: it {has_held}")),
             "standby_leader" => {
-                (true, "HA-110", format!("leads this standby cluster: it {has_held}"))
+                (true, "is_standby_leader", format!("leads this standby cluster: it {has_held}"))
             }
-            role => {
-                (true, "HA-100", format!("{has_held}, but is not a primary yet (role: {role})"))
-            }
+            role => (
+                true,
+                "not_promoted",
+                format!("{has_held}, but is not a primary yet (role: {role})"),
+            ),
         },
         (LockState::Other, Some(holder)) => {
-            (false, "HA-065", format!("is not the leader: {holder} holds the leader lock"))
+            (false, "other_leader", format!("is not the leader: {holder} holds the leader lock"))
         }
         (LockState::Lost, Some(holder)) => {
-            (false, "HA-063", format!("is no longer the leader: {holder} got the leader lock"))
+            (false, "lock_lost", format!("is no longer the leader: {holder} got the leader lock"))
         }
         (LockState::Lost, None) => {
-            (false, "HA-063", "is no longer the leader: its leader lock is gone".to_owned())
+            (false, "lock_lost", "is no longer the leader: its leader lock is gone".to_owned())
         }
         (LockState::Free, _) => {
-            (false, "HA-080", "is not the leader: no member holds the leader lock".to_owned())
+            (false, "race", "is not the leader: no member holds the leader lock".to_owned())
         }
         (LockState::Unconfirmed, _) => {
             let why =
                 "is the leader until its lease ends: the DCS does not confirm the leader lock";
-            (true, "HA-304", why.to_owned())
+            (true, "lease_deadline", why.to_owned())
         }
         (LockState::Unseen, _) | (LockState::Other, None) => {
             return (
                 None,
-                reason("HA-152", "does not know who the leader is: the DCS does not say"),
+                reason(
+                    "standby_awaits_dcs",
+                    "does not know who the leader is: the DCS does not say",
+                ),
             );
         }
     };
@@ -156,21 +161,22 @@ pub(super) mod tests {
     fn the_decision_in_force_answers_and_the_change_before_it_gives_the_cause() {
         let log = [
             entry(50, (Mine, None), "no action", &[]),
-            entry(40, (Mine, None), "promoted self", &[("HA-080", "acquired the leader key")]),
+            entry(40, (Mine, None), "promoted self", &[("race", "acquired the leader key")]),
             entry(30, (Other, Some("a")), "no action", &[]),
             entry(21, (Free, None), "postponing", &[]),
-            entry(20, (Free, None), "following", &[("HA-095", "a is ahead of me at 0/5")]),
-            entry(10, (Unconfirmed, None), "DCS is not accessible", &[("HA-304", "x")]),
+            entry(20, (Free, None), "following", &[("peer_is_ahead", "a is ahead of me at 0/5")]),
+            entry(10, (Unconfirmed, None), "DCS is not accessible", &[("lease_deadline", "x")]),
         ];
         let time = |second| local_time(DateTime::from_timestamp(second, 0).unwrap());
-        let leads = format!("HA-062 is the leader: it has held the leader lock since {}", time(40));
-        let acquired = format!("HA-080 at {}: acquired the leader key", time(40));
+        let leads =
+            format!("is_leader is the leader: it has held the leader lock since {}", time(40));
+        let acquired = format!("race at {}: acquired the leader key", time(40));
         assert_eq!(explanation_of(&log, None), (Some(true), vec![leads.clone(), acquired]));
         // At that moment its reasons are told once, as those of the decision itself.
-        let now = "HA-080 acquired the leader key".to_owned();
+        let now = "race acquired the leader key".to_owned();
         assert_eq!(explanation_of(&log, Some(49)), (Some(true), vec![leads, now]));
-        let follows = "HA-065 is not the leader: a holds the leader lock".to_owned();
-        let lost = format!("HA-095 at {}: a is ahead of me at 0/5", time(20));
+        let follows = "other_leader is not the leader: a holds the leader lock".to_owned();
+        let lost = format!("peer_is_ahead at {}: a is ahead of me at 0/5", time(20));
         assert_eq!(explanation_of(&log, Some(39)), (Some(false), vec![follows, lost]));
         assert_eq!(explanation_of(&log, Some(10)).0, Some(true));
         let before = DateTime::from_timestamp(9, 0);
@@ -203,12 +209,24 @@ pub(super) mod tests {
     #[test]
     fn every_state_of_the_lock_has_an_answer() {
         for (lock, role, is_leader, rule, words) in [
-            ((Mine, None), "standby_leader", Some(true), "HA-110", "leads this standby cluster"),
-            ((Mine, None), "replica", Some(true), "HA-100", "not a primary yet (role: replica)"),
-            ((Free, None), "replica", Some(false), "HA-080", "no member holds"),
-            ((Lost, Some("a")), "primary", Some(false), "HA-063", "a got the leader lock"),
-            ((Lost, None), "primary", Some(false), "HA-063", "is gone"),
-            ((Unseen, None), "replica", None, "HA-152", "does not know"),
+            (
+                (Mine, None),
+                "standby_leader",
+                Some(true),
+                "is_standby_leader",
+                "leads this standby cluster",
+            ),
+            (
+                (Mine, None),
+                "replica",
+                Some(true),
+                "not_promoted",
+                "not a primary yet (role: replica)",
+            ),
+            ((Free, None), "replica", Some(false), "race", "no member holds"),
+            ((Lost, Some("a")), "primary", Some(false), "lock_lost", "a got the leader lock"),
+            ((Lost, None), "primary", Some(false), "lock_lost", "is gone"),
+            ((Unseen, None), "replica", None, "standby_awaits_dcs", "does not know"),
         ] {
             let decision =
                 DecisionDocument { role: role.to_owned(), ..entry(1, lock, "line", &[]) };

@@ -12,11 +12,11 @@ use hathi_rest::decision::DecisionReason;
 pub fn explain(view: &ClusterView, name: &MemberName) -> Explanation {
     let is_leader = view.leader_name() == Some(name);
     let answer = match view.leader_name() {
-        Some(_) if is_leader => reason("HA-062", "is the leader: it holds the leader lock"),
+        Some(_) if is_leader => reason("is_leader", "is the leader: it holds the leader lock"),
         Some(owner) => {
-            reason("HA-065", format!("is not the leader: {owner} holds the leader lock"))
+            reason("other_leader", format!("is not the leader: {owner} holds the leader lock"))
         }
-        None => reason("HA-080", "is not the leader: no member holds the leader lock"),
+        None => reason("race", "is not the leader: no member holds the leader lock"),
     };
     let mut reasons = vec![answer];
     reasons.extend(take_over_verdict(view, name));
@@ -48,7 +48,7 @@ pub fn explain_past(view: &ClusterView, name: &MemberName, at: DateTime<Utc>) ->
         name: name.clone(),
         is_leader,
         source: Source::Dcs,
-        reasons: vec![reason("HA-120", answer)],
+        reasons: vec![reason("history", answer)],
         notes: Vec::new(),
         decision: None,
     }
@@ -65,7 +65,7 @@ pub fn take_over_verdict(view: &ClusterView, name: &MemberName) -> Option<Decisi
         Ok(()) => format!("it could take over {when}"),
         Err(why) => format!("it could not take over {when}: {why}"),
     };
-    Some(reason("HA-076", why))
+    Some(reason("take_over", why))
 }
 
 /// Returns the record of a member in words.
@@ -149,10 +149,7 @@ mod tests {
         );
         assert_eq!(lines("p4")[1], refusal("p4"));
         let unlocked = explain(&cluster(&[("leader", None)]), &"p1".into());
-        assert_eq!(
-            (unlocked.is_leader, unlocked.reasons[0].rule.as_str()),
-            (Some(false), "HA-080")
-        );
+        assert_eq!((unlocked.is_leader, unlocked.reasons[0].rule.as_str()), (Some(false), "race"));
     }
 
     /// The only survivor of a quorum is never elected, though a switchover to it would be allowed.
