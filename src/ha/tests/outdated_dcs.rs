@@ -153,7 +153,7 @@ fn a_member_that_was_away_believes_a_report() {
     }
 }
 
-/// The leader b and the member c are ahead, and neither would be a rival.
+/// The leader b and the member c are ahead, and neither could win.
 #[test]
 fn a_member_that_was_away_gives_the_others_time_to_report() {
     let diverged = PeerStatus { is_diverged: true, ..replica_at(1001) };
