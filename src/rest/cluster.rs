@@ -4,7 +4,7 @@ use crate::document::document;
 use crate::status::{ParameterChange, pending_restart_reason};
 use crate::survival::SurvivalDocument;
 use crate::traffic::AnnouncedSwitchover;
-use hathi_dcs::{ClusterView, CopyProgress, Lsn, Member, Role, StoreRecord, timestamp};
+use hathi_dcs::{ClusterView, CopyProgress, Lsn, Member, Role, StoreRecord, UrlParts, timestamp};
 use hathi_model::cluster_settings::ClusterSettings;
 use hathi_model::fast_failover::check_armed;
 use hathi_model::operation::OperationKind;
@@ -188,10 +188,10 @@ pub fn records_of(view: &ClusterView) -> BTreeMap<String, String> {
         let mut data = member.data.clone();
         // A read needs no login, and another program may have put a password into a URL.
         for url in [&mut data.conn_url, &mut data.proxy_url].into_iter().flatten() {
-            if let Some((scheme, rest)) = url.split_once("://")
-                && let Some((_, address)) = rest.rsplit_once('@')
+            if let UrlParts { scheme: Some(scheme), hosts, tail, .. } =
+                UrlParts::with_raw_password(url)
             {
-                *url = format!("{scheme}://{address}");
+                *url = format!("{scheme}://{hosts}{tail}");
             }
             let end = url.find('?').unwrap_or(url.len());
             url.truncate(end);

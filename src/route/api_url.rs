@@ -1,6 +1,7 @@
 //! The address of a member's REST API.
 
 use hathi_config::Address;
+use hathi_dcs::UrlParts;
 use hathi_rest::client::endpoint;
 use std::fmt;
 
@@ -29,6 +30,11 @@ impl ApiUrl {
         format!("{}/{path}", self.0)
     }
 
+    /// Returns the text for the router's file, in which `http` needs no scheme.
+    pub fn short_form(&self) -> &str {
+        if self.is_https() { &self.0 } else { UrlParts::of(&self.0).hosts }
+    }
+
     /// True if the API is served over TLS.
     pub fn is_https(&self) -> bool {
         self.0.starts_with("https:")
@@ -36,7 +42,7 @@ impl ApiUrl {
 
     /// The host, without brackets, and the port of the REST API.
     pub fn address(&self) -> (String, u16) {
-        let address = self.0.split("://").nth(1).unwrap_or_default();
+        let address = UrlParts::of(&self.0).hosts;
         let default_port = if self.is_https() { 443 } else { 80 };
         let parsed = Address::parse(address, Some(default_port));
         parsed.map_or((address.to_owned(), default_port), |address| (address.host, address.port))

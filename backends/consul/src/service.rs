@@ -69,9 +69,8 @@ fn host_and_port(url: &str) -> Option<(String, u16)> {
 
 /// Returns the URL with another path.
 fn with_path(url: &str, path: &str) -> Option<String> {
-    let (scheme, rest) = url.split_once("://")?;
-    let authority = rest.split('/').next()?;
-    Some(format!("{scheme}://{authority}/{path}"))
+    let parts = hathi_dcs::UrlParts::of(url);
+    Some(format!("{}/{path}", parts.scheme.and(url.strip_suffix(parts.tail))?))
 }
 
 /// True if the agent's service `found` leads clients where `wanted` does. Further tags are an operator's, which

@@ -109,11 +109,47 @@ pub fn split_host_port(text: &str) -> (&str, Option<&str>) {
     (host, Some(port).filter(|port| !port.is_empty()))
 }
 
+/// The parts of `[scheme://][login@]hosts[tail]`, neither checked nor decoded. The crate `url` cannot replace this: it
+/// refuses a list of hosts, and rewrites what it accepts.
+#[derive(Clone, Copy)]
+pub struct UrlParts<'a> {
+    /// As it was written, in any case.
+    pub scheme: Option<&'a str>,
+    /// `user` or `user:password`.
+    pub login: Option<&'a str>,
+    /// `host[:port]`, or several of those with commas between them.
+    pub hosts: &'a str,
+    /// The path and the query, with their leading `/` or `?`.
+    pub tail: &'a str,
+}
+
+impl<'a> UrlParts<'a> {
+    /// Splits a URL as the standard does: an `@` in the path or the query ends no login.
+    pub fn of(url: &'a str) -> Self {
+        Self::split(url, &['/', '?'])
+    }
+
+    /// Splits a URL whose password may contain a `/` or a `?`, so that the login ends at the last `@`.
+    pub fn with_raw_password(url: &'a str) -> Self {
+        Self::split(url, &[])
+    }
+
+    /// Looks for the login before the first of the characters `not_in_login`.
+    fn split(url: &'a str, not_in_login: &[char]) -> Self {
+        let (scheme, rest) =
+            url.split_once("://").map_or((None, url), |(it, rest)| (Some(it), rest));
+        let at = rest[..rest.find(not_in_login).unwrap_or(rest.len())].rfind('@');
+        let (login, rest) = at.map_or((None, rest), |at| (Some(&rest[..at]), &rest[at + 1..]));
+        let (hosts, tail) = rest.split_at(rest.find(['/', '?']).unwrap_or(rest.len()));
+        Self { scheme, login, hosts, tail }
+    }
+}
+
 /// Returns host and port of a URL, as [`split_host_port`] does; `None` without a scheme or a host. Of several hosts it
 /// takes the first, which libpq would try first.
 pub fn url_host_port(url: &str) -> Option<(&str, Option<&str>)> {
-    let authority = url.split_once("://")?.1.split(['/', '?']).next()?;
-    let first = authority.rsplit('@').next()?.split(',').next()?;
+    let UrlParts { scheme, hosts, .. } = UrlParts::of(url);
+    let first = scheme.and(hosts.split(',').next())?;
     Some(split_host_port(first)).filter(|(host, _)| !host.is_empty())
 }
 
@@ -169,6 +205,24 @@ mod tests {
         assert_eq!(Listen::parse("*:8008", None).unwrap().hosts, ["*"]);
         assert_eq!(Listen::parse("10.0.0.1", Some(5432)).unwrap().hosts, ["10.0.0.1"]);
         assert_eq!(Listen::parse("10.0.0.1 10.0.0.2:5432", None), None);
+    }
+
+    #[test]
+    fn a_login_ends_before_the_path_unless_its_password_is_raw() {
+        let show = |UrlParts { scheme, login, hosts, tail }: UrlParts<'_>| {
+            [scheme.unwrap_or("-"), login.unwrap_or("-"), hosts, tail].join("|")
+        };
+        for (url, standard, raw) in [
+            ("", "-|-||", None),
+            ("h:1/a", "-|-|h:1|/a", None),
+            ("HTTP://@[::1]?a/b", "HTTP||[::1]|?a/b", None),
+            ("s://u:p@%40@a:1,b:2/", "s|u:p@%40|a:1,b:2|/", None),
+            ("s://u:p/q@h/a", "s|-|u:p|/q@h/a", Some("s|u:p/q|h|/a")),
+            ("s://h?user=u@v", "s|-|h|?user=u@v", Some("s|h?user=u|v|")),
+        ] {
+            assert_eq!(show(UrlParts::of(url)), standard, "{url}");
+            assert_eq!(show(UrlParts::with_raw_password(url)), raw.unwrap_or(standard), "{url}");
+        }
     }
 
     #[test]

@@ -71,7 +71,7 @@ pub mod conformance;
 
 #[cfg(feature = "timer")]
 pub use crate::boottime_timer::{BoottimeTimer, TimerHandle};
-pub use address::{Address, Listen, split_host_port, url_host_port};
+pub use address::{Address, Listen, UrlParts, split_host_port, url_host_port};
 pub use admin::{EmbeddedStore, ServerStatus};
 pub use config_check::{MASK, MAX_CONFIG_BYTES, check_config, masked_paths};
 pub use credentials::{ActiveCredentials, PendingCredentials, Renewable};

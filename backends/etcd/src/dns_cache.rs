@@ -35,7 +35,7 @@ fn system_lookup(name: String) -> BoxFuture<'static, ResolvedAddresses> {
 
 /// `host:port` of a URL, unless the host is an address already.
 fn authority_to_resolve(url: &str) -> Option<&str> {
-    let (_, authority) = url.split_once("://")?;
+    let authority = hathi_dcs::UrlParts::of(url).hosts;
     let (host, port) = hathi_dcs::split_host_port(authority);
     (port.is_some() && host.parse::<IpAddr>().is_err()).then_some(authority)
 }

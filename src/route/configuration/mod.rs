@@ -145,8 +145,7 @@ impl Cluster {
         if self.settings.is_some() {
             return String::new();
         }
-        let urls = self.members.iter().map(|member| member.api.to_string());
-        let urls = urls.map(|url| url.strip_prefix("http://").unwrap_or(&url).to_owned());
+        let urls = self.members.iter().map(|member| member.api.short_form());
         let (scope, urls) =
             (to_flow_yaml(&self.scope.as_str().into()), to_flow_yaml(&urls.collect()));
         let authorities = self.ctl.cacert.as_ref().map_or_else(String::new, |file| {
