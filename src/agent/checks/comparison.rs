@@ -123,14 +123,14 @@ impl Comparison {
         leader: &Member,
         before: &Inputs,
     ) -> Result<(), String> {
-        let is_doubted = self.delay.0.is_some()
+        let needs_recheck = self.delay.0.is_some()
             || self.has_failed
             || self.problem(&self.inputs.intended).is_some()
             || (&before.leader, before.of_leader) != (&self.inputs.leader, self.inputs.of_leader);
-        let own = self.read_own(parts, is_doubted).await?;
+        let own = self.read_own(parts, needs_recheck).await?;
         if self.inputs.of_leader.is_none() || self.inputs.own_hash == leader.data.profile {
             self.record(leader, Vec::new());
-        } else if is_doubted || self.inputs.own_hash != before.own_hash {
+        } else if needs_recheck || self.inputs.own_hash != before.own_hash {
             let theirs =
                 parts.peers.profile(&leader.data, Deadline::in_ms(2 * READ_LIMIT_MS)).await?;
             self.record(leader, profile::compare(&theirs, &own));

@@ -19,7 +19,7 @@ mod idle_slots;
 mod kept_data;
 pub mod namesakes;
 mod opt_outs;
-mod paths;
+mod peer_reachability;
 mod ports;
 mod repository;
 mod silent_members;
@@ -127,7 +127,7 @@ pub fn start_of_member(parts: &Arc<Parts>, tasks: &Arc<BackgroundTasks>) {
     spawn(kept_data::KeptData::default(), parts, tasks);
     spawn(kept_data::StrayFiles::default(), parts, tasks);
     spawn(opt_outs::OptOuts::default(), parts, tasks);
-    spawn(paths::Paths::default(), parts, tasks);
+    spawn(peer_reachability::PeerReachability::default(), parts, tasks);
     spawn(ports::Ports::default(), parts, tasks);
     spawn(repository::ArchiveNeed::default(), parts, tasks);
     spawn(repository::Inspection::default(), parts, tasks);

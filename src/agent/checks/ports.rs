@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// Time in milliseconds for which a port may be closed. The record of a server that stops follows sooner.
-const PATIENCE_MS: u64 = 10_000;
+const GRACE_PERIOD_MS: u64 = 10_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Service {
@@ -77,7 +77,7 @@ async fn is_closed(parts: &Parts, view: &ClusterView, me: &MemberName, port: &Po
         return false;
     }
     if port.service == Service::Api {
-        parts.peers.doubt_links();
+        parts.peers.request_recheck();
         return false;
     }
     match view.member(&port.member).and_then(|it| it.data.api_url.as_ref()) {
@@ -123,7 +123,7 @@ impl Check for Ports {
             if !self.known.entry(port.clone()).or_default().has_passed(
                 is_closed,
                 boottime(),
-                PATIENCE_MS,
+                GRACE_PERIOD_MS,
             ) {
                 continue;
             }

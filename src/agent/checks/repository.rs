@@ -23,7 +23,7 @@ const WRITE_LIMIT_MS: u64 = 5_000;
 /// The segments whose first commit is remembered. Later ones count as the last of those.
 const MAX_SEGMENTS: usize = 1_024;
 /// Time in milliseconds that streaming gets before a standby turns to the archive.
-const STREAMING_PATIENCE_MS: u64 = 5_000;
+const STREAMING_GRACE_PERIOD_MS: u64 = 5_000;
 
 /// Lists the repository on the primary. What it lacks makes a backup due.
 #[derive(Default)]
@@ -203,7 +203,7 @@ impl Check for ArchiveNeed {
             ServerStatus::Primary { .. } => false,
             ServerStatus::Down | ServerStatus::Unresponsive(_) => return Some(Vec::new()),
         };
-        let is_needed = self.behind.has_passed(is_behind, boottime(), STREAMING_PATIENCE_MS);
+        let is_needed = self.behind.has_passed(is_behind, boottime(), STREAMING_GRACE_PERIOD_MS);
         if is_needed || !is_behind && !self.is_removed {
             let file = parts.postgres.settings().data_dir.join(NEEDS_ARCHIVE_FILE);
             let change = move || {

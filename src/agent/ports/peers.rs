@@ -174,12 +174,12 @@ impl HttpPeers {
     }
 
     /// Makes the checks of the other members due.
-    pub(crate) fn doubt_links(&self) {
+    pub(crate) fn request_recheck(&self) {
         self.ping_times.changed.notify_one();
     }
 
     /// Waits for that, or until the pings of this standby suggest that the round trips have changed.
-    pub(crate) async fn wait_for_doubt(&self) {
+    pub(crate) async fn wait_for_recheck(&self) {
         self.ping_times.changed.notified().await;
     }
 

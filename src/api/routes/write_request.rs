@@ -310,7 +310,7 @@ async fn drain_body<B: Buf>(mut body: impl Stream<Item = Result<B, warp::Error>>
     .await;
 }
 
-/// Sends a command to the agent and waits for its outcome, `patience_ms` at most.
+/// Sends a command to the agent and waits for its outcome, `timeout_ms` at most.
 ///
 /// # Errors
 /// The response for the client. Either too many commands are in progress and nothing was done, or

@@ -27,9 +27,9 @@ const CYCLES_PER_MEASUREMENT: u64 = 6;
 /// Number of failures in a row below which nothing is reported.
 const MIN_FAILURES: u64 = 3;
 /// Time in milliseconds for which a refusal is tolerated, as while a password changes on one node after the other.
-const REFUSAL_PATIENCE_MS: u64 = 10_000;
+const REFUSAL_GRACE_PERIOD_MS: u64 = 10_000;
 /// The shortest time in milliseconds for which any other failure is tolerated.
-const MIN_PATIENCE_MS: u64 = 30_000;
+const MIN_GRACE_PERIOD_MS: u64 = 30_000;
 /// Number of samples of which the shortest is the round trip, and the pause before each. A busy machine delays only
 /// some of them.
 const SAMPLES: usize = 5;
@@ -38,20 +38,20 @@ const SAMPLE_PAUSE: Duration = Duration::from_millis(100);
 const DISTANT_AFTER: u64 = 6;
 
 #[derive(Default)]
-pub(super) struct Paths {
+pub(super) struct PeerReachability {
     links: Links,
     /// Each reload makes new settings, and may have brought other certificates or another login.
     settings: Option<Arc<HaSettings>>,
 }
 
-impl Check for Paths {
+impl Check for PeerReachability {
     const NAME: &'static str = "rest_apis";
     const IS_POSTPONABLE: bool = true;
 
     async fn run(&mut self, parts: &Parts, snapshot: &Snapshot) -> Outcome {
         let (links, settings) = (&mut self.links, &snapshot.settings);
         if self.settings.replace(settings.clone()).is_some_and(|it| !Arc::ptr_eq(&it, settings)) {
-            links.doubt();
+            links.recheck();
         }
         // Without the DCS it is unknown which members should answer.
         let Some(view) = snapshot.valid_view(boottime()) else { return Some(Vec::new()) };
@@ -72,8 +72,8 @@ impl Check for Paths {
     }
 
     async fn wait_for_event(&mut self, parts: &Parts) {
-        parts.peers.wait_for_doubt().await;
-        self.links.doubt();
+        parts.peers.wait_for_recheck().await;
+        self.links.recheck();
     }
 }
 
@@ -124,7 +124,7 @@ struct Link {
     joins_standbys: bool,
     checked_at: Option<Millis>,
     /// Something has happened that may have changed the result.
-    is_doubted: bool,
+    needs_recheck: bool,
     /// Number of failures in a row, and the time in milliseconds over which they were seen.
     failures: u64,
     failing_ms: u64,
@@ -139,7 +139,7 @@ struct Link {
 impl Link {
     /// `others`: the number of members that this one checks.
     fn is_due(&self, others: u64, timing: Timing, now: Millis) -> bool {
-        let Some(checked_at) = self.checked_at.filter(|_| !self.is_doubted) else { return true };
+        let Some(checked_at) = self.checked_at.filter(|_| !self.needs_recheck) else { return true };
         let rare_ms = timing.loop_wait_ms() * CYCLES_PER_CHECK * others;
         let interval_ms = match (self.failures, self.timeout_ms, self.distant_checks) {
             (0, None, _) => rare_ms,
@@ -159,7 +159,7 @@ impl Link {
             Ok(()) => (self.failures, self.failing_ms, self.reported) = (0, 0, None),
             Err(failure) => self.record_failure(failure, timing, now),
         }
-        (self.checked_at, self.is_doubted) = (Some(now), false);
+        (self.checked_at, self.needs_recheck) = (Some(now), false);
     }
 
     /// Takes over a measurement. A small rise or fall is ignored, because each change wakes all members.
@@ -180,12 +180,12 @@ impl Link {
         }
         self.failures += 1;
         // A member that is gone has another problem, and its record can outlive it by more than one ttl.
-        let patience_ms = match failure.kind {
-            FailureKind::NoAnswer => MIN_PATIENCE_MS.max(2 * timing.ttl_ms()),
-            FailureKind::Tls | FailureKind::Access => REFUSAL_PATIENCE_MS,
+        let grace_period_ms = match failure.kind {
+            FailureKind::NoAnswer => MIN_GRACE_PERIOD_MS.max(2 * timing.ttl_ms()),
+            FailureKind::Tls | FailureKind::Access => REFUSAL_GRACE_PERIOD_MS,
         };
         if self.reported.is_some()
-            || (self.failures >= MIN_FAILURES && self.failing_ms >= patience_ms)
+            || (self.failures >= MIN_FAILURES && self.failing_ms >= grace_period_ms)
         {
             self.reported = Some(failure);
         }
@@ -198,8 +198,8 @@ struct Links(BTreeMap<MemberName, Link>);
 
 impl Links {
     /// Makes all checks due.
-    fn doubt(&mut self) {
-        self.0.values_mut().for_each(|link| link.is_doubted = true);
+    fn recheck(&mut self) {
+        self.0.values_mut().for_each(|link| link.needs_recheck = true);
     }
 
     /// Takes over the members of a view. One that has left, or has another address, is forgotten.
@@ -279,13 +279,13 @@ mod tests {
     }
 
     #[test]
-    fn a_check_is_rare_unless_there_is_a_doubt() {
+    fn a_check_is_rare_unless_a_recheck_is_requested() {
         let mut link = Link::default();
         let is_due = |link: &Link, seconds: u64| link.is_due(2, TIMING, Millis(seconds * 1000));
         assert!(is_due(&link, 0));
         link.record(Ok(()), TIMING, Millis(0));
         assert!(!is_due(&link, 599) && is_due(&link, 600));
-        link.is_doubted = true;
+        link.needs_recheck = true;
         assert!(is_due(&link, 0));
         link.record(failure(false), TIMING, Millis(0));
         assert!(!is_due(&link, 1) && is_due(&link, 10));
