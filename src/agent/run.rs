@@ -575,10 +575,12 @@ fn report_readiness(agent: &Agent) {
 /// Runs the HA loop until it ends by itself, or this member is removed from the cluster.
 async fn run_ha_loop(agent: &Agent, queue: EventQueue) -> LoopExit {
     let Agent { ports, snapshot, events, lease, heartbeats, .. } = agent;
+    let check_results = snapshot.borrow().check_results.clone();
     let mut ha_loop = std::pin::pin!(hathi_ha::run_loop(
         ports.clone(),
         lease.clone(),
         heartbeats.clone(),
+        check_results,
         events.clone(),
         queue
     ));

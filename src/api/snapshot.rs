@@ -12,7 +12,9 @@ use hathi_dcs::{
     CitusGroup, ClusterView, Failsafe, Fitness, Lsn, MemberName, Millis, Role, Timing, Unfit,
     boottime,
 };
-use hathi_ha::{CompletedHandover, DecisionLog, Heartbeats, PromiseGuard, find_completed};
+use hathi_ha::{
+    CheckResults, CompletedHandover, DecisionLog, Heartbeats, PromiseGuard, find_completed,
+};
 use hathi_model::archive::ArchiveStatus;
 use hathi_model::backup::BackupStatus;
 use hathi_model::cluster_settings::ClusterSettings;
@@ -69,6 +71,8 @@ pub struct Snapshot {
     pub promise_guard: Arc<PromiseGuard>,
     /// What this member answers to heartbeats; shared by all snapshots.
     pub heartbeats: Arc<Heartbeats>,
+    /// What the agent's checks have found; shared by all snapshots.
+    pub check_results: Arc<CheckResults>,
     /// The secrets and the tokens that the agent accepts; shared by all snapshots.
     pub keyring: Arc<hathi_secret::Keyring>,
     /// This primary hears neither its standbys nor the DCS, and may have a successor.
@@ -132,6 +136,7 @@ impl Snapshot {
             stopping_at: None,
             promise_guard: Arc::default(),
             heartbeats: Arc::default(),
+            check_results: Arc::default(),
             keyring: Arc::default(),
             is_isolated: false,
             namesake_notice: Arc::default(),

@@ -2,6 +2,7 @@
 //!
 //! An event only brings the next cycle forward. It never acts by itself.
 
+use crate::check_results::CheckResults;
 use crate::commands::restart;
 use crate::context::bounded_deadline;
 use crate::cycle::CycleResult;
@@ -81,6 +82,7 @@ pub async fn run_loop(
     ports: Ports,
     lease: Arc<Lease>,
     heartbeats: Arc<Heartbeats>,
+    check_results: Arc<CheckResults>,
     sender: Events,
     mut events: mpsc::Receiver<Event>,
 ) -> LoopExit {
@@ -122,7 +124,7 @@ pub async fn run_loop(
         loop_state.sync.missed_rounds = heartbeats.suspected_standbys();
         loop_state.detach.has_no_heartbeats = heartbeats.has_ended();
         loop_state.detach.is_ping_refused = heartbeats.is_ping_refused();
-        loop_state.detach.health = heartbeats.health();
+        loop_state.detach.health = check_results.get();
         loop_state.failsafe.are_old_promises_void = heartbeats.are_old_promises_void();
         let urgent = std::mem::replace(&mut why.urgency, Urgency::None) == Urgency::Now;
         let urgent = urgent || command.is_some();

@@ -40,7 +40,7 @@
 //! failsafe    freshness    upstream
 //! context     member_record
 //! fitness
-//! lease       loop_state   promise    survival
+//! lease       loop_state   promise    survival    check_results
 //! decision    events       rules
 //! ```
 //!
@@ -64,6 +64,7 @@
 //! | `fitness` | what this member is fit for, as the election, the record and the REST API read it |
 //! | `lease` | the lease of the leader lock, and the keeper that renews it |
 //! | `loop_state` | what one cycle leaves to the next, in one part for each situation |
+//! | `check_results` | what the agent's checks have found, for the next cycle |
 //! | `survival` | the rules of the election, run on the records: what a loss of machines would lead to |
 //! | `decision` | what a situation asks for: the `Action`, and every cause of a demotion or of a release of the lock |
 //! | `events` | the queue into the loop |
@@ -74,6 +75,7 @@
 #![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 
 mod automatic_config;
+mod check_results;
 mod commands;
 mod context;
 mod cycle;
@@ -99,6 +101,7 @@ mod task;
 mod upstream;
 
 // Runs a member.
+pub use check_results::CheckResults;
 pub use context::PROBE_LIMIT_MS;
 pub use events::Events;
 pub use ha_loop::run_loop;

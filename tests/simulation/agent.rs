@@ -11,7 +11,7 @@ use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use futures::{FutureExt, StreamExt};
 use hathi_dcs::{Deadline, Fitness, Lsn, MemberName, Millis, Role, State, Timeline, Timing, Unfit};
-use hathi_ha::{Events, Heartbeats, Lease, PromiseGuard};
+use hathi_ha::{CheckResults, Events, Heartbeats, Lease, PromiseGuard};
 use hathi_model::cluster_settings::ClusterSettings;
 use hathi_model::event::Event;
 use hathi_model::ha_settings::HaSettings;
@@ -160,6 +160,7 @@ impl World {
         let (events, reader) = Events::new();
         let lease = Arc::new(Lease::default());
         let heartbeats = Arc::new(Heartbeats::new(lease.clone()));
+        let check_results = Arc::new(CheckResults::default());
         self.store.next_session += 1;
         let session = self.store.next_session;
         let copy = (self.sees_store(node) && !self.nodes[node].watch_broken)
@@ -173,6 +174,7 @@ impl World {
             started_at: self.now_us,
             lease: lease.clone(),
             heartbeats: heartbeats.clone(),
+            check_results: check_results.clone(),
             watchdog: watchdog.clone(),
             events: events.clone(),
             watchers: Vec::new(),
@@ -223,7 +225,8 @@ impl World {
             hathi_ha::run_heartbeats(ports.clone(), heartbeats.clone(), events.clone()).boxed(),
         ));
         let work = async move {
-            let exit = hathi_ha::run_loop(ports, lease, heartbeats, events, reader).await;
+            let exit =
+                hathi_ha::run_loop(ports, lease, heartbeats, check_results, events, reader).await;
             agent_ports.world().agent_exited(process, &exit);
         };
         let world = self.shared();

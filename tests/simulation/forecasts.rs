@@ -82,7 +82,7 @@ fn draw_defects(world: &mut World, random: &mut Random) {
             | Unfit::Port
             | Unfit::DiskWrite) => world.at(40 * SECOND, move |world| {
                 let agent = world.nodes[node].agent.as_ref().expect("a calm cluster");
-                agent.heartbeats.change_health(&agent.events, |it| it.fitness = reason.into());
+                agent.check_results.change(&agent.events, |it| it.fitness = reason.into());
             }),
             // `draw_cluster` has the tags.
             Unfit::Nofailover | Unfit::Nosync => {}

@@ -76,6 +76,7 @@ pub struct Agent {
     pub started_at: u64,
     pub lease: Arc<Lease>,
     pub heartbeats: Arc<hathi_ha::Heartbeats>,
+    pub check_results: Arc<hathi_ha::CheckResults>,
     pub watchdog: Arc<hathi_watchdog::KernelWatchdog>,
     pub events: Events,
     pub watchers: Vec<mpsc::UnboundedSender<Change>>,

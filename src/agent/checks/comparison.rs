@@ -193,8 +193,7 @@ impl Check for Comparison {
 
     async fn run(&mut self, parts: &Parts, snapshot: &Snapshot) -> Outcome {
         let before = std::mem::replace(&mut self.inputs, Inputs::of(parts, snapshot));
-        let publish =
-            |hash| snapshot.heartbeats.change_health(&parts.events, |it| it.profile = hash);
+        let publish = |hash| snapshot.check_results.change(&parts.events, |it| it.profile = hash);
         let is_leader = |it: &Member| it.name == snapshot.settings.me;
         // A leader differs from no other, and Patroni does not tell its profile.
         if let Some(leader) = leader(snapshot).filter(|it| is_leader(it) || it.data.agent.is_none())

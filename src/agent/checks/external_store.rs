@@ -21,11 +21,11 @@ impl Check for ExternalStore {
         let Some(view) = snapshot.valid_view(boottime()) else { return Schedule::Hold };
         if view.store.is_some() || view.leader_name() != Some(&snapshot.settings.me) {
             self.voters = store_voters::Schedule::default();
-            snapshot.heartbeats.change_health(events, |health| health.store_voters.clear());
+            snapshot.check_results.change(events, |health| health.store_voters.clear());
         }
         // No request competes with a promotion or a restart.
         if view.store.is_some() || snapshot.status.task.is_some() {
-            snapshot.heartbeats.change_health(events, |health| health.silent_members.clear());
+            snapshot.check_results.change(events, |health| health.silent_members.clear());
             return Schedule::Off;
         }
         Schedule::After(if self.is_busy { snapshot.settings.timing.loop_wait_ms() / 2 } else { 0 })
@@ -33,7 +33,7 @@ impl Check for ExternalStore {
 
     async fn run(&mut self, parts: &Parts, snapshot: &Snapshot) -> Outcome {
         let Parts { peers, postgres, dcs, events, .. } = parts;
-        let (settings, heartbeats) = (&snapshot.settings, &snapshot.heartbeats);
+        let Snapshot { settings, heartbeats, check_results, .. } = snapshot;
         let view = snapshot.valid_view(boottime())?;
         let unheard: Vec<_> = heartbeats.suspected_standbys().into_keys().collect();
         let suspects =
@@ -41,13 +41,13 @@ impl Check for ExternalStore {
         let has_suspects = !suspects.is_empty();
         let silent = silent_members::confirm(peers, postgres, snapshot, suspects).await;
         self.is_busy = has_suspects && silent.is_empty();
-        heartbeats.change_health(events, |health| health.silent_members.clone_from(&silent));
+        check_results.change(events, |health| health.silent_members.clone_from(&silent));
         if view.leader_name() == Some(&settings.me)
             && self.voters.is_due(view, &silent, settings.timing, boottime())
             && let Some(voters) = store_voters::ask(dcs, view, settings.timing).await
         {
             self.voters.record(&voters);
-            heartbeats.change_health(events, |health| health.store_voters = voters);
+            check_results.change(events, |health| health.store_voters = voters);
         }
         Some(Vec::new())
     }

@@ -29,7 +29,7 @@ impl Findings {
         let mut problems: Vec<Problem> = by_source.values().flatten().cloned().collect();
         let latest = self.snapshots.borrow().clone();
         let fitness = Fitness::default().with(problems.iter().filter_map(|it| it.unfit));
-        latest.heartbeats.change_health(&self.events, |health| health.fitness = fitness);
+        latest.check_results.change(&self.events, |health| health.fitness = fitness);
         problems.sort_by_key(|problem| problem.kind);
         problems.dedup_by(|next, first| {
             if next.kind == first.kind {

@@ -51,9 +51,7 @@ impl Check for FloatingAddress {
     fn schedule(&mut self, parts: &Parts, snapshot: &Snapshot) -> Schedule {
         let configured = snapshot.settings.floating_address;
         if self.0.take_if(|(check, ..)| Some(check.address) != configured).is_some() {
-            snapshot
-                .heartbeats
-                .change_health(&parts.events, |it| it.holds_floating_address = false);
+            snapshot.check_results.change(&parts.events, |it| it.holds_floating_address = false);
         }
         let Some(address) = configured else { return Schedule::Off };
         self.0.get_or_insert_with(|| {
@@ -81,7 +79,7 @@ impl Check for FloatingAddress {
                     (false, Some(Problem::with_advice(KIND, &what, advice)))
                 }
             };
-        snapshot.heartbeats.change_health(&parts.events, |it| it.holds_floating_address = is_held);
+        snapshot.check_results.change(&parts.events, |it| it.holds_floating_address = is_held);
         Some(Vec::from_iter(problem))
     }
 

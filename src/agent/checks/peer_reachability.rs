@@ -67,7 +67,7 @@ impl Check for PeerReachability {
         }
         hathi_tasks::join_all(checks).await;
         let findings = links.findings(view.leader_name() == Some(&settings.me));
-        snapshot.heartbeats.change_health(&parts.events, |health| health.peers = findings);
+        snapshot.check_results.change(&parts.events, |health| health.peers = findings);
         Some(Vec::from_iter(links.problem()))
     }
 

@@ -141,7 +141,7 @@ impl Check for Ports {
             }
             list.push(member);
         }
-        snapshot.heartbeats.change_health(&parts.events, |health| health.closed_ports = closed);
+        snapshot.check_results.change(&parts.events, |health| health.closed_ports = closed);
         self.is_shut_off = is_shut_off(view, me);
         if self.is_shut_off {
             let what = format!(

@@ -34,7 +34,7 @@ pub fn routes(context: &ApiContext) -> BoxedFilter<(Response,)> {
         page.gauge(
             "hathi_holds_floating_address",
             "1 while the machine of this member has the floating address.",
-            u8::from(rendered.snapshot.heartbeats.health().holds_floating_address),
+            u8::from(rendered.snapshot.check_results.get().holds_floating_address),
         );
         rendered.snapshot.agent_metrics.render(&mut page);
         render_backup(&rendered.snapshot.backup, &mut page);

@@ -32,7 +32,6 @@ use hathi_dcs::{ClusterView, MemberName, Millis};
 use hathi_model::event::Event;
 use hathi_model::fast_failover::{ROUNDS, check_watched, longest_round_trip_ms, round_length_ms};
 use hathi_model::ha_settings::HaSettings;
-use hathi_model::health::HealthFindings;
 use hathi_model::heartbeat::{Detachment, Heartbeat, Ping};
 use hathi_model::observation::Observation;
 use hathi_model::ports::Ports;
@@ -79,8 +78,6 @@ struct SharedState {
     is_ping_refused: bool,
     /// Some answer of a primary said that it needs no failsafe promise.
     are_old_promises_void: bool,
-    /// The last result of the agent's checks for the forecasts.
-    health: HealthFindings,
     /// [`run`] has ended, as by a panic.
     has_ended: bool,
 }
@@ -187,20 +184,6 @@ impl Heartbeats {
         }
     }
 
-    /// Changes what the agent has found for the forecasts, and starts the cycle that publishes a change.
-    pub fn change_health(&self, events: &Events, change: impl FnOnce(&mut HealthFindings)) {
-        let mut state = self.state.lock();
-        let before = state.health.clone();
-        change(&mut state.health);
-        if state.health != before {
-            events.post(Event::Poke("a check of the cluster's health"));
-        }
-    }
-
-    pub fn health(&self) -> HealthFindings {
-        self.state.lock().health.clone()
-    }
-
     pub(crate) fn has_ended(&self) -> bool {
         self.state.lock().has_ended
     }
@@ -268,7 +251,6 @@ mod tests {
     use crate::tests::effect::Effects;
     use crate::tests::harness::Scenario;
     use futures::FutureExt;
-    use hathi_model::peers::PeerFindings;
 
     /// The end of the heartbeats starts a cycle, which shows it in the member's record.
     #[test]
@@ -286,44 +268,6 @@ mod tests {
             let came = scene.cycle();
             let is_shown = came.done.publishes("no_heartbeats");
             assert_eq!(is_shown, has_ended, "{came:?}");
-        }
-    }
-
-    #[test]
-    fn the_findings_for_the_forecasts_are_published() {
-        let (heartbeats, (events, mut queue)) = (Heartbeats::default(), Events::new());
-        for is_change in [true, false] {
-            heartbeats.change_health(&events, |health| {
-                health.silent_members = vec!["dead".into()];
-                health.fitness = hathi_dcs::Unfit::Wraparound.into();
-            });
-            assert_eq!(queue.try_recv().is_ok(), is_change);
-        }
-        let mut scene =
-            Scenario::leader().remember(|state| state.detach.health = heartbeats.health());
-        let came = scene.cycle();
-        assert!(came.done.publishes("\"dead\"") && came.done.publishes("wraparound"), "{came:?}");
-    }
-
-    #[test]
-    fn the_findings_about_other_members_are_published() {
-        let (heartbeats, (events, mut queue)) = (Heartbeats::default(), Events::new());
-        let found = PeerFindings {
-            unreachable: vec!["cut".into()],
-            round_trips: [("far".into(), 150)].into(),
-        };
-        let none = PeerFindings::default();
-        for (findings, is_change) in
-            [(&none, false), (&found, true), (&found, false), (&none, true)]
-        {
-            heartbeats.change_health(&events, |health| health.peers = findings.clone());
-            assert_eq!(queue.try_recv().is_ok(), is_change);
-            let mut scene =
-                Scenario::replica().remember(|state| state.detach.health = heartbeats.health());
-            let came = scene.cycle();
-            for name in ["\"cut\"", "\"far\""] {
-                assert_eq!(came.done.publishes(name), *findings == found, "{came:?}");
-            }
         }
     }
 

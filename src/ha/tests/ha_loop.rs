@@ -92,8 +92,15 @@ fn what_ends_the_loop() {
     });
     let (events, queue) = Events::new();
     let ports = foreign.ports();
-    let exit = ha_loop::run_loop(ports, foreign.shared_lease(), Default::default(), events, queue)
-        .now_or_never();
+    let exit = ha_loop::run_loop(
+        ports,
+        foreign.shared_lease(),
+        Default::default(),
+        Default::default(),
+        events,
+        queue,
+    )
+    .now_or_never();
     assert!(matches!(exit, Some(LoopExit::Fatal(_))), "{exit:?}");
     let done = foreign.done();
     assert!(done.has_in_order(&[like!(Stop(Fast, _)), like!(Release)]), "{done:?}");
@@ -101,9 +108,15 @@ fn what_ends_the_loop() {
     let leader = Scenario::leader();
     let (events, queue) = Events::new();
     events.post(Event::Shutdown);
-    let exit =
-        ha_loop::run_loop(leader.ports(), leader.shared_lease(), Default::default(), events, queue)
-            .now_or_never();
+    let exit = ha_loop::run_loop(
+        leader.ports(),
+        leader.shared_lease(),
+        Default::default(),
+        Default::default(),
+        events,
+        queue,
+    )
+    .now_or_never();
     assert_eq!(exit, Some(LoopExit::Stopped));
 }
 
@@ -221,7 +234,14 @@ fn the_record_is_written_while_a_task_is_held_back() {
             Some(|script| script.sleeps = script.sleeps.filter(|_| script.now.0 < 1_120_000));
     });
     let (events, queue) = Events::new();
-    ha_loop::run_loop(scene.ports(), scene.shared_lease(), Default::default(), events, queue)
-        .now_or_never();
+    ha_loop::run_loop(
+        scene.ports(),
+        scene.shared_lease(),
+        Default::default(),
+        Default::default(),
+        events,
+        queue,
+    )
+    .now_or_never();
     assert!(scene.done().member_records().len() >= 4, "{:?}", scene.done());
 }
