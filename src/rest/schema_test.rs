@@ -76,9 +76,7 @@ fn adapt(schema: &mut Value) {
         key != "readOnly" && key != "default" && (key != "format" || value == "date-time")
     });
     if let Some(Value::String(text)) = schema.get_mut("description") {
-        // The number of a rule follows the last sentence.
         *text = text.replace('\n', " ");
-        text.truncate(text.find(". (").map_or(text.len(), |end| end + 1));
     }
     if let Some(Value::String(target)) = schema.get_mut("$ref") {
         *target = target.replace("$defs", "components/schemas").replace("Document", "");
