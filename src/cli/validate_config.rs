@@ -4,7 +4,7 @@
 use super::{checks, configuration_file, environment};
 use hathi_agent as agent;
 use hathi_config::{self as config, Address, ConfigIssue, DcsSection, EtcdSection, Local};
-use hathi_dcs::Deadline;
+use hathi_dcs::{Deadline, UrlParts};
 use hathi_process::owner;
 use rustix::fs::{Access, access};
 use rustix::io::Errno;
@@ -315,9 +315,8 @@ fn etcd_srv_problem(name: &str, etcd: &EtcdSection) -> Option<String> {
                 .then(|| format!("{name}: no host accepts a connection either ({all})"));
         }
     };
-    let url_parts = urls.iter().filter_map(|url| url.split_once("://"));
     let servers: Vec<Address> =
-        url_parts.filter_map(|(_, authority)| Address::parse(authority, None)).collect();
+        urls.iter().filter_map(|url| Address::parse(UrlParts::of(url).hosts, None)).collect();
     let all = join_addresses(&servers);
     (!servers.iter().any(accepts_connection))
         .then(|| format!("{name}: no server that DNS names accepts a connection ({all})"))

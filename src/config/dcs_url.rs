@@ -1,5 +1,6 @@
 //! The address of a DCS as one argument: `etcd3://host:2379/namespace`.
 
+use hathi_dcs::UrlParts;
 use serde_json::{Map, Value, json};
 
 /// A parsed DCS URL. It replaces the DCS sections of a configuration.
@@ -53,19 +54,13 @@ impl DcsUrl {
     /// # Errors
     /// One line for the operator.
     pub fn parse(text: &str) -> Result<Self, String> {
-        let text = text.trim();
-        let (scheme, rest) = match text.split_once("://") {
-            Some((scheme, rest)) => (Some(scheme.to_ascii_lowercase()), rest),
-            None => (None, text),
-        };
-        let (authority, path) = rest.split_once('/').unwrap_or((rest, ""));
-        if path.contains('@') {
+        let UrlParts { scheme, login, hosts: servers, tail } =
+            UrlParts::with_raw_password(text.trim());
+        let (scheme, path) =
+            (scheme.map(str::to_ascii_lowercase), tail.strip_prefix('/').unwrap_or(tail));
+        if login.is_some_and(|login| login.contains('/')) {
             return Err("the URL of the DCS has a / in its password; write it as %2F".into());
         }
-        let (login, servers) = match authority.rsplit_once('@') {
-            Some((login, servers)) => (Some(login), servers),
-            None => (None, authority),
-        };
         let first_port = servers
             .split(',')
             .next()

@@ -10,6 +10,7 @@ use super::{
     Address, ConsulConsistency, ConsulSection, ConsulService, DcsSection, EtcdSection, EtcdSrv,
     RaftSection, Secret,
 };
+use hathi_dcs::UrlParts;
 use serde_json::Value;
 use std::path::PathBuf;
 
@@ -340,17 +341,12 @@ fn read_url(
     settings: &mut EtcdSection,
 ) -> Option<()> {
     let text = reader.text()?;
-    let (https, rest) = split_scheme(&text);
-    let (login, authority) = match rest.rsplit_once('@') {
-        Some((login, authority)) => (Some(login), authority),
-        None => (None, rest),
-    };
-    let authority = authority.split('/').next().unwrap_or_default();
-    let Some(address) = Address::parse(authority, default_port) else {
+    let UrlParts { scheme, login, hosts, .. } = UrlParts::with_raw_password(&text);
+    let Some(address) = Address::parse(hosts, default_port) else {
         reader.fail("is not a URL of the form http://host:2379");
         return None;
     };
-    settings.https = https;
+    settings.https = scheme.is_some_and(|it| it.eq_ignore_ascii_case("https"));
     settings.hosts.push(address);
     if let Some(login) = login {
         let (user, password) = login.split_once(':').unwrap_or((login, ""));

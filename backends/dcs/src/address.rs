@@ -126,21 +126,20 @@ pub struct UrlParts<'a> {
 impl<'a> UrlParts<'a> {
     /// Splits a URL as the standard does: an `@` in the path or the query ends no login.
     pub fn of(url: &'a str) -> Self {
-        Self::split(url, &['/', '?'])
+        Self::split(url, &['/', '?'], &['/', '?'])
     }
 
-    /// Splits a URL whose password may contain a `/` or a `?`, so that the login ends at the last `@`.
+    /// Splits a URL whose password may contain a `/` or a `?`. The login ends at the last `@`, and the hosts at a `/`.
     pub fn with_raw_password(url: &'a str) -> Self {
-        Self::split(url, &[])
+        Self::split(url, &[], &['/'])
     }
 
-    /// Looks for the login before the first of the characters `not_in_login`.
-    fn split(url: &'a str, not_in_login: &[char]) -> Self {
+    fn split(url: &'a str, not_in_login: &[char], not_in_hosts: &[char]) -> Self {
         let (scheme, rest) =
             url.split_once("://").map_or((None, url), |(it, rest)| (Some(it), rest));
         let at = rest[..rest.find(not_in_login).unwrap_or(rest.len())].rfind('@');
         let (login, rest) = at.map_or((None, rest), |at| (Some(&rest[..at]), &rest[at + 1..]));
-        let (hosts, tail) = rest.split_at(rest.find(['/', '?']).unwrap_or(rest.len()));
+        let (hosts, tail) = rest.split_at(rest.find(not_in_hosts).unwrap_or(rest.len()));
         Self { scheme, login, hosts, tail }
     }
 }
@@ -215,7 +214,7 @@ mod tests {
         for (url, standard, raw) in [
             ("", "-|-||", None),
             ("h:1/a", "-|-|h:1|/a", None),
-            ("HTTP://@[::1]?a/b", "HTTP||[::1]|?a/b", None),
+            ("HTTP://@[::1]?a/b", "HTTP||[::1]|?a/b", Some("HTTP||[::1]?a|/b")),
             ("s://u:p@%40@a:1,b:2/", "s|u:p@%40|a:1,b:2|/", None),
             ("s://u:p/q@h/a", "s|-|u:p|/q@h/a", Some("s|u:p/q|h|/a")),
             ("s://h?user=u@v", "s|-|h|?user=u@v", Some("s|h?user=u|v|")),

@@ -112,11 +112,11 @@ impl Agent {
 
     pub fn router_text(&self, node_file: &Path, address: IpAddr) -> anyhow::Result<String> {
         // The router itself refuses an agent on another machine.
-        let place = self.url.strip_prefix("https://").or(self.url.strip_prefix("http://"));
+        let url = hathi_dcs::UrlParts::of(&self.url);
         ensure!(
-            place
-                .and_then(|place| Address::parse(place, Some(API_PORT)))
-                .is_some_and(|it| is_plain_host(&it.host)),
+            matches!((url.scheme, url.login, url.tail), (Some("http" | "https"), None, ""))
+                && Address::parse(url.hosts, Some(API_PORT))
+                    .is_some_and(|it| is_plain_host(&it.host)),
             "{:?} is not the address of an agent; correct restapi.connect_address in the node's file",
             self.url
         );

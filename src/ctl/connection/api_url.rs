@@ -2,6 +2,7 @@
 
 use crate::outcome::CtlError;
 use hathi_config::{BasicAuth, Secret};
+use hathi_dcs::UrlParts;
 use hathi_rest::client::endpoint;
 use percent_encoding::percent_decode_str;
 
@@ -10,13 +11,10 @@ use percent_encoding::percent_decode_str;
 /// # Errors
 /// The text is no such URL.
 pub fn parse(text: &str) -> Result<(String, Option<BasicAuth>), CtlError> {
-    let (scheme, rest) = text.split_once("://").unwrap_or(("http", text));
-    let (login, address) =
-        rest.rsplit_once('@').map_or((None, rest), |(login, address)| (Some(login), address));
-    let Some(url) = endpoint(&format!("{scheme}://{address}"), "") else {
-        return Err(CtlError::Usage(format!(
-            "--api-url {scheme}://{address}: http://host:port is expected"
-        )));
+    let UrlParts { scheme, login, hosts, tail } = UrlParts::with_raw_password(text);
+    let shown = format!("{}://{hosts}{tail}", scheme.unwrap_or("http"));
+    let Some(url) = endpoint(&shown, "") else {
+        return Err(CtlError::Usage(format!("--api-url {shown}: http://host:port is expected")));
     };
     let decoded = |text: &str| percent_decode_str(text).decode_utf8_lossy().into_owned();
     let login = login.map(|login| {
