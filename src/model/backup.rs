@@ -177,8 +177,8 @@ impl BackupResult {
     }
 }
 
-/// The field `backups` of the key `operation`. `dcs move` copies it. The members' copies and `dcs restore` leave it out,
-/// so a backup is due after the loss of the store.
+/// The field `backups` of the key `operation`. `dcs move` copies it. The members' copies and `dcs restore` leave it
+/// out, so a backup is due after the loss of the store.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Backups {

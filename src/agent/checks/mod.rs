@@ -7,10 +7,10 @@
 //! Each check has a task, so neither a cycle nor another check waits for it. `start_of_member` starts them, and most
 //! wake only with the snapshots. A wrong finding can take a member out of service, or change who is elected.
 //!
-//! `hathi ctl doctor` has checks of its own (`src/ctl/doctor`), which run once, when an operator asks. Write a new check
-//! here if its fault can arise at any time, if it needs a session or several samples, or if it affects an election.
-//! `doctor`, `health`, the metrics and the log then show its problem without further code. Write it in `doctor` if it
-//! has to work without an agent, or only advises on how a machine or the cluster is set up.
+//! `hathi ctl doctor` has checks of its own (`src/ctl/doctor`), which run once, when an operator asks. Write a new
+//! check here if its fault can arise at any time, if it needs a session or several samples, or if it affects an
+//! election. `doctor`, `health`, the metrics and the log then show its problem. Write it in `doctor` if it has to work
+//! without an agent, or only advises on how a machine or the cluster is set up.
 
 mod archive_recovery;
 mod certificates;
