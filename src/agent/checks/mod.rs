@@ -10,7 +10,7 @@
 //! `hathi ctl doctor` has checks of its own (`src/ctl/doctor`), which run once, when an operator asks. Write a new
 //! check here if its fault can arise at any time, if it needs a session or several samples, or if it affects an
 //! election. `doctor`, `health`, the metrics and the log then show its problem. Write it in `doctor` if it has to work
-//! without an agent, or only advises on how a machine or the cluster is set up.
+//! without an agent, judges the answers of all members together, or needs the operator's point of view.
 
 mod archive_recovery;
 mod certificates;
