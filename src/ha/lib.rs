@@ -16,9 +16,9 @@
 //!  lease: the keeper renews the leader lock beside all this, while the HA loop makes progress
 //! ```
 //!
-//! To read the core, begin with docs/internals/cycle.md, `cycle/situation.rs` and `cycle/perform.rs`. They say when this member
-//! promotes, demotes and releases the leader lock. `cycle/decide.rs` names the file of each situation. These files
-//! serve several situations:
+//! To read the core, begin with docs/internals/cycle.md, `cycle/situation.rs` and `cycle/perform.rs`. They say when
+//! this member promotes, demotes and releases the leader lock. `cycle/decide.rs` names the file of each situation.
+//! These files serve several situations:
 //!
 //! ```text
 //!  rewind            the data here diverged from the leader's

@@ -1,6 +1,6 @@
-//! Keeps the drawing of the crates in docs/internals/design.md true. The compiler holds each crate to its manifest, and these
-//! tests hold the manifests to the design. They also hold the modules of `ha` and `agent` to the drawings in their
-//! lib.rs, and keep crates and functions from growing.
+//! Keeps the drawing of the crates in docs/internals/design.md true. The compiler holds each crate to its manifest, and
+//! these tests hold the manifests to the design. They also hold the modules of `ha` and `agent` to the drawings in
+//! their lib.rs, and keep crates and functions from growing.
 
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};

@@ -19,7 +19,8 @@ fn each_listed_name_is_a_test() {
 }
 
 /// A test that ends in a group frees one place. If the next one needs more and the group is empty then, cargo-nextest
-/// never runs the rest of the group (tests/upstream/nextest-group-left-behind.sh). The first override with a setting wins.
+/// never runs the rest of the group (tests/upstream/nextest-group-left-behind.sh). The first override with a setting
+/// wins.
 #[test]
 fn a_test_of_the_group_lease_takes_one_place() {
     let lists =

@@ -1,8 +1,8 @@
 //! The local PostgreSQL server: observes it, and changes it as the HA core decides.
 //!
 //! [`LocalPostgres`] implements the HA core's port `Postgres`. It creates its parts in `assembly`, from the other crates
-//! of this folder (docs/internals/design.md has their order). Never in any of them: the DCS, other members except as a source of
-//! data, and decisions about leadership.
+//! of this folder (docs/internals/design.md has their order). Never in any of them: the DCS, other members except as a
+//! source of data, and decisions about leadership.
 //!
 //! A parameter goes from the agent's `active_config` through `hathi_config::effective`, `settings/from_config.rs` and
 //! `server/accepted_settings` to `server/config_files`, which writes it with `settings/file_operations.rs`.

@@ -102,7 +102,8 @@ impl Console {
     }
 
     /// Returns the rows of `SHOW DATABASES`, also for the databases of `*` that have no connection. PgBouncer takes those
-    /// off its list (tests/upstream/pgbouncer-unlisted-database.sh), and a command that names one puts it back for a moment.
+    /// off its list (tests/upstream/pgbouncer-unlisted-database.sh), and a command that names one puts it back for a
+    /// moment.
     ///
     /// # Errors
     /// As for [`Self::run`].

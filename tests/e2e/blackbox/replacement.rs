@@ -1,4 +1,5 @@
-//! SIGUSR2 replaces the agent by a newer build while PostgreSQL goes on. tests/scripts/package-smoke does the same with a package.
+//! SIGUSR2 replaces the agent by a newer build while PostgreSQL goes on. tests/scripts/package-smoke does the same with
+//! a package.
 
 use super::{TTL, options};
 use hathi_test_support::{Cluster, Store, Writers, check, osuser, program};

@@ -1,5 +1,5 @@
-//! Short runs of `tests/scripts/chaos`: some faults in each mode and on each store. The seed is fixed, so that a commit gets
-//! the same faults on every day. `CHAOS_SEED` and `CHAOS_MINUTES` choose other runs.
+//! Short runs of `tests/scripts/chaos`: some faults in each mode and on each store. The seed is fixed, so that a commit
+//! gets the same faults on every day. `CHAOS_SEED` and `CHAOS_MINUTES` choose other runs.
 
 use super::{ETCD, on_machines};
 use hathi_test_support::chaos::{Fault, Mode, Options, Verdict, run};

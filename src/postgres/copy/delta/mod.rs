@@ -7,9 +7,9 @@
 //!                           the stage     servers     ┃
 //!       the old data are unchanged and usable         ┃    without pg_control: no server starts
 //! ```
-//! PostgreSQL's list of changed blocks has been wrong in released versions (tests/upstream/reports/postgresql.md). So it only
-//! chooses what is sent, and the audit checks each page that was not. No step keeps a list of all files or pages in
-//! memory.
+//! PostgreSQL's list of changed blocks has been wrong in released versions (tests/upstream/reports/postgresql.md). So
+//! it only chooses what is sent, and the audit checks each page that was not. No step keeps a list of all files or
+//! pages in memory.
 
 mod apply;
 mod conditions;

@@ -109,7 +109,8 @@ impl Catalog {
             backups.sort_by_key(|it| it.ended);
             return Ok(Self { system_id: backups.last().map(|it| it.system_id.clone()), backups });
         }
-        // The exit status is 0 also with a wrong key, or without a connection (tests/upstream/pgbackrest-info-status.sh).
+        // The exit status is 0 also with a wrong key, or without a connection
+        // (tests/upstream/pgbackrest-info-status.sh).
         let (stanza, status) = (&answer[0], &answer[0]["repo"][0]["status"]);
         if status["code"] == 99 {
             let line = status["message"].as_str().and_then(|it| it.lines().next()).unwrap_or("");

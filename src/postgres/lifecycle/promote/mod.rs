@@ -135,8 +135,8 @@ impl Promoter {
 ///
 /// * The startup process sleeps for `wal_retrieve_retry_interval` if the request arrives together with the end of its
 ///   stream (tests/upstream/promotion-sleeps-after-stream.sh). Its signal repeats the request.
-/// * The WAL summarizer of a quiet standby sleeps for up to 30 s (tests/upstream/promotion-waits-for-summarizer.sh). Without a
-///   pending request, its signal only ends a wait.
+/// * The WAL summarizer of a quiet standby sleeps for up to 30 s (tests/upstream/promotion-waits-for-summarizer.sh).
+///   Without a pending request, its signal only ends a wait.
 async fn wake_sleepers(postmaster: ProcessId) -> Infallible {
     const SIGNALS: [(&str, Signal); 2] =
         [("startup", Signal::USR2), ("walsummarizer", Signal::USR1)];

@@ -101,8 +101,8 @@ async fn a_member_always_ends_equal_to_the_leader_on_18() {
         }
         let has_gap = change < 4 && it.was_promoted_at_a_page_boundary().await;
         if has_gap {
-            // PostgreSQL's summaries leave out the header of that page (tests/upstream/incremental-after-switch.sh). The test
-            // does what the member's log asks of the operator.
+            // PostgreSQL's summaries leave out the header of that page (tests/upstream/incremental-after-switch.sh).
+            // The test does what the member's log asks of the operator.
             it.order(absent, "/reinitialize", json!({"force": true})).await;
         }
         it.run(&dice.statements()).await;

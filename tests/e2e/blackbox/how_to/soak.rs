@@ -1,5 +1,6 @@
 //! A long run as a user has it: five members in two sites and a witness, from `hathi init`, with backups, a floating
-//! address and pgbench, through rounds of mixed failures. `tests/scripts/soak` runs it on a release build and on a disk.
+//! address and pgbench, through rounds of mixed failures. `tests/scripts/soak` runs it on a release build and on a
+//! disk.
 
 use super::machines::Machines;
 use hathi_test_support::chaos::{Excuses, Fault, Roles};
