@@ -2,20 +2,20 @@
 //! restart and with every setting as it is.
 //!
 //! ```text
-//!  --dsn, PG* ─► connection ─► RunningServer ─► takeover: sections and notes ─► configuration_file
+//!  --dsn, PG* ─► connection ─► RunningServer ─► adoption: sections and notes ─► configuration_file
 //! ```
 
+pub(super) mod adoption;
 pub(super) mod connection;
-pub(super) mod takeover;
 
 use super::configuration_file::{self, LocalHost};
 use super::environment;
+use adoption::Adoption;
 use anyhow::{Context, bail};
 use hathi_config as config;
 use hathi_dcs::Deadline;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use takeover::Takeover;
 
 /// Time limit for all queries, in milliseconds.
 const READ_TIMEOUT_MS: u64 = 60_000;
@@ -59,18 +59,18 @@ pub fn run(args: &GenerateConfigArgs) -> anyhow::Result<()> {
     }
     let node = LocalHost::detect();
     let unit = systemd_unit(server.pid);
-    let takeover = Takeover { server, login, by_socket, node, unit };
+    let adoption = Adoption { server, login, by_socket, node, unit };
     // Without any variable there is nothing to merge.
     let from_environment = config::merged(None, &environment).unwrap_or_default();
     match &args.file {
-        None => print!("{}", takeover.text(from_environment, false)),
+        None => print!("{}", adoption.text(from_environment, false)),
         Some(file) => {
             // The agent will run as the user that owns the data.
             let owner =
                 std::fs::metadata(&data_dir).ok().map(|metadata| (metadata.uid(), metadata.gid()));
             configuration_file::write(
                 file,
-                &takeover.text(from_environment, true),
+                &adoption.text(from_environment, true),
                 args.force,
                 owner,
             )?;

@@ -4,7 +4,7 @@
 //! its environment, prints the completed file, and undoes its work when its standard input ends.
 
 use super::plan::{EMBEDDED, NodePlan};
-use super::{InitArgs, citus, take_over};
+use super::{InitArgs, adopt, citus};
 use anyhow::{Context, anyhow, bail, ensure};
 use chrono::{DateTime, Utc};
 use hathi_config::{BackupTool, RECOVERY_PARAMETERS, Repository, default_retention_days};
@@ -145,7 +145,7 @@ pub async fn prepare(
         );
         text = edited.context("--backup")?;
     }
-    if options.from_backup.is_none() && take_over::parse(&text)?["backup"]["repository"].is_null() {
+    if options.from_backup.is_none() && adopt::parse(&text)?["backup"]["repository"].is_null() {
         return Ok(text);
     }
     let step = Step {
@@ -329,9 +329,9 @@ impl Step {
             "{part} of {}, when the backup was taken.",
             format_time(range.backup.ended)
         ));
-        let mut document = take_over::parse(&text)?;
+        let mut document = adopt::parse(&text)?;
         inherit(&mut document["bootstrap"]["dcs"], dynamic, is_copy, self.clients);
-        Ok(take_over::render(&text, &document))
+        Ok(adopt::render(&text, &document))
     }
 
     /// Returns the place of the original, and with Citus those of all workers that its formation has had.

@@ -75,7 +75,7 @@ pub fn change_group(
 
 /// Returns a node's file for restored data, in which these databases have the extension.
 pub fn with_database(text: String, found: &[String]) -> anyhow::Result<String> {
-    let present = &super::take_over::parse(&text)?["citus"]["database"];
+    let present = &super::adopt::parse(&text)?["citus"]["database"];
     let name = match found {
         _ if present.is_null() || found.is_empty() || found.iter().any(|it| present == it) => {
             return Ok(text);

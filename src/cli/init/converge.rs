@@ -189,11 +189,11 @@ fn check_node(args: &InitArgs, document: &Value) -> anyhow::Result<Address> {
     }
     let path = |key: &str| document["postgresql"][key].as_str().map(Path::new);
     let real = |it: &Path| it.canonicalize().unwrap_or(it.to_owned()).display().to_string();
-    let taken_over = args.take_over.clone().flatten().filter(|it| it != Path::new("no"));
+    let adopted = args.take_over.clone().flatten().filter(|it| it != Path::new("no"));
     for (option, wanted, present, advice) in [
         ("--bin-dir", &args.bin_dir, path("bin_dir"), "run `hathi ctl upgrade` (docs/upgrades.md)"),
         ("--directory", &args.directory, path("pgpass").and_then(Path::parent), REPLACE_NODE),
-        ("--take-over", &taken_over, path("data_dir"), "choose another --cluster for that server"),
+        ("--take-over", &adopted, path("data_dir"), "choose another --cluster for that server"),
     ] {
         present.map_or(Ok(()), |it| {
             check_same(option, wanted.as_deref().map(real), real(it), advice)

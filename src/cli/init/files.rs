@@ -1,7 +1,7 @@
 //! The files that `hathi init` writes beside that of the node.
 
 use super::plan::{NodePlan, TlsFiles};
-use super::{floating_address, take_over};
+use super::{adopt, floating_address};
 use crate::cli::configuration_file;
 use anyhow::{Context, bail};
 use hathi_secret::{Authority, ClusterSecret, DEFAULT_DAYS};
@@ -37,7 +37,7 @@ pub(super) fn write_companion_files(
         write_certificates(plan, secret, &TlsFiles::beside(file), owner).context(context)?;
     }
     if let Some(address) = plan.floating_address {
-        let agent = floating_address::Agent::of(&take_over::parse(text)?);
+        let agent = floating_address::Agent::of(&adopt::parse(text)?);
         agent.write_router_file(file, address).context(context)?;
     }
     Ok(())

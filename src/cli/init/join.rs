@@ -1,7 +1,7 @@
 //! `hathi init --join ADDRESS`: makes the file of a new node from that of a running member.
 
 use super::plan::{EMBEDDED, NodePlan, TlsFiles, with_port};
-use super::{InitArgs, citus, floating_address, questions, take_over};
+use super::{InitArgs, adopt, citus, floating_address, questions};
 use crate::cli::configuration_file;
 use crate::cli::installation;
 use anyhow::{Context, bail, ensure};
@@ -352,7 +352,7 @@ impl Invitation {
 
     /// Returns the member's configuration with this machine's settings. `new_file` is that of a new cluster.
     pub fn configuration(&self, new_file: &str, tls: Option<&TlsFiles>) -> anyhow::Result<String> {
-        let own = take_over::parse(new_file)?;
+        let own = adopt::parse(new_file)?;
         let mut document = self.document.clone();
         for pointer in OWN_SETTINGS {
             let (parent, key) = pointer.rsplit_once('/').unwrap_or_default();
@@ -385,7 +385,7 @@ impl Invitation {
             raft.insert("partner_addrs".to_owned(), self.partners(&own["raft"]["self_addr"]));
             raft.insert("initial_cluster_state".to_owned(), json!("existing"));
         }
-        Ok(take_over::render(new_file, &document))
+        Ok(adopt::render(new_file, &document))
     }
 
     /// Writes the file of a witness, which gets the store's password and no other.
@@ -421,7 +421,7 @@ impl Invitation {
             json!(password),
         );
         let starts_service = questions::starts_service(args).await?;
-        super::neighbours::check(&take_over::parse(&text)?, &file)?;
+        super::neighbours::check(&adopt::parse(&text)?, &file)?;
         super::validation::validate_copy(&file, None, |_| Ok(text.clone()))?;
         let (report, unit) = (&args.report, format!("hathi-witness@{}", self.cluster));
         let shown = shell_word(file.display());

@@ -1,6 +1,7 @@
 //! `hathi init`: writes the configuration of one node of a new cluster, and prints the commands for the other nodes; or
 //! that of a node that joins a running cluster. A node that exists already goes to `converge`.
 
+mod adopt;
 mod args;
 mod backup;
 mod citus;
@@ -16,7 +17,6 @@ pub mod renew;
 mod report;
 pub mod set_floating_address;
 mod systemd;
-mod take_over;
 mod validation;
 
 use super::{configuration_file, installation};
@@ -48,7 +48,7 @@ const PERMIT_TEXT: &str =
 /// One line for the operator. Nothing was written, unless the line says so.
 pub fn run(args: &InitArgs) -> anyhow::Result<()> {
     if args.take_over_step {
-        return take_over::owner::serve();
+        return adopt::owner::serve();
     } else if let Some(step) = &args.backup_step {
         return backup::serve(step);
     } else if args.backup.data_only {
@@ -114,7 +114,7 @@ async fn create_node(args: &InitArgs, invitation: Option<join::Invitation>) -> a
     let candidate = if is_restored || args.citus_group.is_some() {
         None
     } else {
-        take_over::find(args, user.as_ref()).await?
+        adopt::find(args, user.as_ref()).await?
     };
     ensure!(
         candidate.is_none() || args.backup.backup.is_none(),
@@ -170,17 +170,17 @@ async fn create_node(args: &InitArgs, invitation: Option<join::Invitation>) -> a
     if let Some(invitation) = &invitation {
         text = invitation.configuration(&text, tls.as_ref())?;
     }
-    neighbours::check(&take_over::parse(&text)?, &file)?;
+    neighbours::check(&adopt::parse(&text)?, &file)?;
     check_reachable(&file, user.as_ref())?;
     if let Some(candidate) = &candidate {
-        let text = candidate.take_over(&plan, &secret, &file, &text).await?;
+        let text = candidate.adopt(&plan, &secret, &file, &text).await?;
         return finish(&plan, &secret, &file, user.as_ref(), &text, joining_later.as_deref());
     }
     if invitation.is_some() && plan.has_tls {
-        let mut document = take_over::parse(&text)?;
-        take_over::settings::check_tls_files(&document)?;
-        if let Some(missing) = take_over::settings::replace_missing_certificate(&mut document) {
-            text = take_over::render(&text, &document);
+        let mut document = adopt::parse(&text)?;
+        adopt::settings::check_tls_files(&document)?;
+        if let Some(missing) = adopt::settings::replace_missing_certificate(&mut document) {
+            text = adopt::render(&text, &document);
             Console::default().print_notice(format!(
                 "warning: the member's PostgreSQL has the certificate {missing:?}, which is not here, so this one gets a \
                  certificate of the cluster's authority; if clients verify it, install yours, and set ssl_cert_file and ssl_key_file"
@@ -253,7 +253,7 @@ fn finish(
         || Ok(()),
     )?;
     if !report.dry_run {
-        print_next_steps(plan, secret, path, user, &take_over::parse(text)?, joining_later);
+        print_next_steps(plan, secret, path, user, &adopt::parse(text)?, joining_later);
     } else if plan.args.backup.backup.is_some() || plan.args.backup.from_backup.is_some() {
         report.print_line("The repository was not tried, because that writes to it.");
     }

@@ -11,7 +11,7 @@ use super::floating_address::{self, ALL_ADDRESSES, Agent, KEY};
 use super::questions::NONE;
 use super::renew::{self, RenewArgs};
 use super::systemd::{has_unit, systemctl};
-use super::{Report, SYSTEM_FILES, WRITE, neighbours, take_over};
+use super::{Report, SYSTEM_FILES, WRITE, adopt, neighbours};
 use crate::cli::environment;
 use anyhow::{Context, bail, ensure};
 use hathi_config::{Listen, Local};
@@ -135,7 +135,7 @@ fn perform(
     crate::cli::undo_unfinished_changes(file);
     let (local, _) = hathi_config::load(Some(file), &environment(), hathi_stores::COMPILED_STORES)?;
     let text = owner::read_to_string(file).with_context(shown)?;
-    let document = take_over::parse(&text)?;
+    let document = adopt::parse(&text)?;
     // A file that is not from `hathi init` has no secret, and so no certificate that could be renewed here.
     let node = NodeFile::parse(file, text.clone()).ok();
     if let Some(rotation) = node.as_ref().and_then(NodeFile::rotation) {
@@ -202,7 +202,7 @@ pub(super) fn includes(listen: &Listen, address: IpAddr) -> bool {
 /// Returns the node's file with this address. Without one, `postgresql.listen` stays, so that no restart is needed.
 fn edit(text: &str, listen: &Listen, address: Option<IpAddr>) -> anyhow::Result<String> {
     let not_editable = "it cannot be edited as YAML";
-    let (document, mut text) = (take_over::parse(text)?, text.to_owned());
+    let (document, mut text) = (adopt::parse(text)?, text.to_owned());
     ensure!(
         address.is_none() || document["restapi"]["verify_client"] != "required",
         "restapi.verify_client is required, and the router has no certificate with which to ask the agent; set it to \
@@ -258,7 +258,7 @@ mod tests {
                         pg_hba_members:\n  - host all all {address} md5\n";
 
     fn edited(text: &str, address: &str) -> anyhow::Result<String> {
-        let document = take_over::parse(text)?;
+        let document = adopt::parse(text)?;
         let listen = Listen::parse(document["postgresql"]["listen"].as_str().unwrap(), None);
         edit(text, &listen.unwrap(), floating_address::parse(address)?)
     }

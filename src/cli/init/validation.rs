@@ -2,7 +2,7 @@
 
 use super::files::write_companion_files;
 use super::plan::{NodePlan, TlsFiles};
-use super::{ensure_success, take_over};
+use super::{adopt, ensure_success};
 use crate::cli::{configuration_file, environment, installation};
 use anyhow::{Context, ensure};
 use hathi_process::owner::{self, User};
@@ -68,7 +68,7 @@ pub(super) fn validate_copy(
 pub(super) fn validate_file(file: &Path, options: &[&str]) -> anyhow::Result<()> {
     let mut command = Command::new("/proc/self/exe");
     let is_kept = |name: &str| name == "LANG" || !owner::is_root() && !name.starts_with("PATRONI_");
-    command.env_clear().env("PATH", take_over::owner::SERVICE_PATH);
+    command.env_clear().env("PATH", adopt::owner::SERVICE_PATH);
     command.envs(environment().into_iter().filter(|(name, _)| is_kept(name)));
     command.arg("validate-config").args(options).arg(file).current_dir("/");
     ensure_success(&command.output().context("validate-config")?)

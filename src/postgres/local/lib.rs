@@ -8,6 +8,7 @@
 //! `server/accepted_settings` to `server/config_files`, which writes it with `settings/file_operations.rs`.
 //! A standby is copied in `copy/clone.rs`.
 
+pub mod adopt;
 mod assembly;
 mod follow;
 mod ha_port;
@@ -17,7 +18,6 @@ mod problems;
 mod remote_source;
 mod running_server;
 mod survey;
-pub mod take_over;
 mod upgrade_support;
 
 pub use crate::assembly::LocalPostgres;

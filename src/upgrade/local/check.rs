@@ -226,7 +226,7 @@ fn rules_of_other_roles(
 
 /// Warns if Debian's tools take the upgraded data for a cluster of the old version.
 fn debian_warning(config_file: &std::path::Path) -> Option<String> {
-    hathi_postgres::take_over::is_listed_by_debian(config_file).then(|| {
+    hathi_postgres::adopt::is_listed_by_debian(config_file).then(|| {
         format!(
             "Do not purge the old package, and do not run pg_dropcluster: Debian's tools would delete the upgraded data while {} \
              exists. \"Make a cluster of a running server\" in the book says how to move it.",

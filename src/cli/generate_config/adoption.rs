@@ -122,7 +122,7 @@ fn shared_parameters(server: &RunningServer, remarks: &mut Vec<String>) -> Map<S
 }
 
 /// A running server, and how the agent will reach it.
-pub struct Takeover {
+pub struct Adoption {
     pub server: RunningServer,
     /// The superuser's login that worked just now.
     pub login: Login,
@@ -139,7 +139,7 @@ struct Notes {
     remarks: Vec<String>,
 }
 
-impl Takeover {
+impl Adoption {
     /// Returns the file, with notes at its beginning. `from_environment` is merged over it. `is_private`: only the user who may know
     /// the secrets will read it.
     pub fn text(&self, from_environment: Map<String, Value>, is_private: bool) -> String {
@@ -491,7 +491,7 @@ mod tests {
     use super::*;
 
     /// A server as a Debian package starts it, with settings that each mean something.
-    fn debian() -> Takeover {
+    fn debian() -> Adoption {
         let parameters = [
             ("TimeZone", "Asia/Kolkata"),
             ("archive_command", "push %p"),
@@ -539,7 +539,7 @@ mod tests {
             ..RunningServer::default()
         };
         let username = Some("postgres".to_owned());
-        Takeover {
+        Adoption {
             server,
             login: Login { username, password: Some("geheim".into()), ..Login::default() },
             by_socket: true,
@@ -563,17 +563,17 @@ mod tests {
     /// The file is valid without a warning, and an agent uses each value as it is now.
     #[test]
     fn an_agent_keeps_every_setting() {
-        let takeover = debian();
-        let text = takeover.text(Map::new(), true);
+        let adoption = debian();
+        let text = adoption.text(Map::new(), true);
         let (local, settings) = load(&text);
         let used = &settings.postgresql.parameters;
-        for (name, value) in &takeover.server.parameters {
+        for (name, value) in &adoption.server.parameters {
             if !SET_ELSEWHERE.contains(&name.as_str()) {
                 assert_eq!(used.get(&name.to_lowercase()), Some(value), "{name}\n{text}");
             }
         }
-        assert_eq!(settings.postgresql.pg_hba, takeover.server.pg_hba);
-        assert_eq!(settings.postgresql.pg_ident, takeover.server.pg_ident);
+        assert_eq!(settings.postgresql.pg_hba, adoption.server.pg_hba);
+        assert_eq!(settings.postgresql.pg_ident, adoption.server.pg_ident);
         assert!(settings.ignore_slots.is_empty());
         let own = &local.postgresql;
         assert_eq!((own.listen.hosts_text().as_str(), own.listen.port), ("*", 5433));
@@ -589,31 +589,31 @@ mod tests {
     /// others can be changed for the whole cluster.
     #[test]
     fn what_belongs_to_the_machine_stays_there() {
-        let mut takeover = debian();
-        let places = |takeover: &Takeover| {
-            let (local, _) = load(&takeover.text(Map::new(), true));
+        let mut adoption = debian();
+        let places = |adoption: &Adoption| {
+            let (local, _) = load(&adoption.text(Map::new(), true));
             let dynamic = Value::Object(local.first_dynamic());
             let has = |pointer: &str| dynamic.pointer(pointer).is_some();
             let parameter = |name: &str| has(&format!("/postgresql/parameters/{name}"));
             let shared = ["work_mem", "shared_buffers", "archive_command", "ssl"].map(parameter);
             (shared, has("/postgresql/pg_hba"), has("/postgresql/pg_ident"))
         };
-        assert_eq!(places(&takeover), ([true, false, false, false], true, true));
+        assert_eq!(places(&adoption), ([true, false, false, false], true, true));
         for rule in [
             "host all all samenet ldap ldapbindpasswd=geheim",
             "include_dir rules",
             "host shop @clerks samenet md5",
         ] {
-            takeover.server.pg_hba.push(rule.into());
-            assert_eq!(places(&takeover), ([true, false, false, false], false, true), "{rule}");
-            takeover.server.pg_hba.pop();
+            adoption.server.pg_hba.push(rule.into());
+            assert_eq!(places(&adoption), ([true, false, false, false], false, true), "{rule}");
+            adoption.server.pg_hba.pop();
         }
     }
 
     /// The operator reads what is to be done and what is different.
     #[test]
     fn the_notes_name_what_matters() {
-        type Change = fn(&mut Takeover);
+        type Change = fn(&mut Adoption);
         let default: [(Change, &str); 19] = [
             (|_| {}, "`hathi init` takes the server over"),
             (|_| {}, "a purge of its package, delete the data"),
@@ -663,9 +663,9 @@ mod tests {
             ),
         ];
         for (change, expected) in default {
-            let mut takeover = debian();
-            change(&mut takeover);
-            let text = takeover.text(Map::new(), true);
+            let mut adoption = debian();
+            change(&mut adoption);
+            let text = adoption.text(Map::new(), true);
             load(&text);
             let notes: Vec<&str> = text.lines().take_while(|line| line.starts_with('#')).collect();
             assert!(notes.iter().all(|line| line.chars().count() <= COMMENT_WIDTH), "{notes:#?}");
@@ -678,10 +678,10 @@ mod tests {
     /// The standard output has no secret, and what remains is valid.
     #[test]
     fn the_standard_output_has_no_secret() {
-        let mut takeover = debian();
-        takeover.server.pg_hba.push("host all all all ldap ldapbindpasswd=geheim".into());
-        assert!(takeover.text(Map::new(), true).contains("geheim"));
-        let text = takeover.text(Map::new(), false);
+        let mut adoption = debian();
+        adoption.server.pg_hba.push("host all all all ldap ldapbindpasswd=geheim".into());
+        assert!(adoption.text(Map::new(), true).contains("geheim"));
+        let text = adoption.text(Map::new(), false);
         assert!(!text.contains("geheim"), "{text}");
         assert!(text.contains("postgresql.pg_hba would show a secret here"), "{text}");
         assert!(
@@ -693,11 +693,11 @@ mod tests {
     /// Other places of the files, and the login of a standby.
     #[test]
     fn unusual_places_are_kept() {
-        let mut takeover = debian();
-        takeover.server.config_file = "/srv/conf/orders.conf".into();
-        takeover.server.upstream_login =
+        let mut adoption = debian();
+        adoption.server.config_file = "/srv/conf/orders.conf".into();
+        adoption.server.upstream_login =
             Some(Login { username: Some("copy".into()), password: None, ..Login::default() });
-        let (local, settings) = load(&takeover.text(Map::new(), true));
+        let (local, settings) = load(&adoption.text(Map::new(), true));
         let own = &local.postgresql;
         assert_eq!(
             (own.config_dir.as_path(), own.config_base_name.as_str()),
@@ -707,9 +707,9 @@ mod tests {
         let hba_file = settings.postgresql.parameters.get("hba_file").map(String::as_str);
         assert_eq!(hba_file, Some("/etc/postgresql/17/main/pg_hba.conf"));
         assert!(settings.postgresql.pg_hba.is_empty(), "the agent does not write that file");
-        takeover.server.config_file = "/srv/conf/orders".into();
-        let (local, settings) = load(&takeover.text(Map::new(), true));
-        assert_eq!(local.postgresql.config_dir, takeover.server.data_dir);
+        adoption.server.config_file = "/srv/conf/orders".into();
+        let (local, settings) = load(&adoption.text(Map::new(), true));
+        assert_eq!(local.postgresql.config_dir, adoption.server.data_dir);
         assert_eq!(settings.postgresql.custom_conf.as_deref(), Some("/srv/conf/orders"));
     }
 }

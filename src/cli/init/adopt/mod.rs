@@ -25,7 +25,7 @@ use crate::cli::generate_config::systemd_unit;
 use anyhow::{Context, anyhow, bail, ensure};
 use hathi_ctl::console::escape_controls;
 use hathi_postgres::RunningServer;
-use hathi_postgres::take_over::SAVED_SUFFIX;
+use hathi_postgres::adopt::SAVED_SUFFIX;
 use hathi_process::owner::User;
 use hathi_secret::ClusterSecret;
 use owner::{Access, Step};
@@ -164,7 +164,7 @@ impl Candidate {
     ///
     /// # Errors
     /// One line, which says what was changed.
-    pub async fn take_over(
+    pub async fn adopt(
         &self,
         plan: &NodePlan<'_>,
         secret: &ClusterSecret,

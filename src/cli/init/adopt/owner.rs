@@ -9,8 +9,8 @@ use hathi_dcs::Deadline;
 use hathi_pgclient::Login;
 use hathi_pgclient::session::Session;
 use hathi_postgres::RunningServer;
+use hathi_postgres::adopt::{self, FirstConfiguration};
 use hathi_postgres::settings::postgresql_conf::is_generated;
-use hathi_postgres::take_over::{self, FirstConfiguration};
 use hathi_process::PidFile;
 use hathi_process::directory_lock::DirectoryLock;
 use hathi_process::owner::{User, become_user};
@@ -52,7 +52,7 @@ pub enum Step {
     EarlierSecret { file: PathBuf, data_dir: PathBuf },
     /// `()`: creates the users of this configuration, and the directory of a new embedded store.
     Prepare { access: Access, configuration: String, store: Option<PathBuf> },
-    /// `()`: see [`take_over::restart`].
+    /// `()`: see [`adopt::restart`].
     Restart { server: Box<RunningServer>, new: FirstConfiguration, log: PathBuf },
 }
 
@@ -102,7 +102,7 @@ impl Step {
             Self::Read(access) => serde_json::to_value(read(&access, by).await?)?,
             Self::IsMember { access, configuration } => {
                 let [_, replication, _] = logins(&configuration)?;
-                json!(take_over::has_user(&log_in(&access).await?, &replication, by).await?)
+                json!(adopt::has_user(&log_in(&access).await?, &replication, by).await?)
             }
             Self::EarlierSecret { file, data_dir } => {
                 let is_same = |file: &NodeFile| {
@@ -117,7 +117,7 @@ impl Step {
             }
             Self::Prepare { access, configuration, store } => {
                 let session = log_in(&access).await?;
-                take_over::create_users(&session, &logins(&configuration)?, by).await?;
+                adopt::create_users(&session, &logins(&configuration)?, by).await?;
                 // Shortens the stop. If it takes long, the stop does the rest.
                 let _ = session.run("CHECKPOINT", by).await;
                 if let Some(store) = store {
@@ -131,7 +131,7 @@ impl Step {
                 Value::Null
             }
             Self::Restart { server, new, log } => {
-                take_over::restart(&server, &new, &log).map_err(anyhow::Error::msg)?;
+                adopt::restart(&server, &new, &log).map_err(anyhow::Error::msg)?;
                 Value::Null
             }
         })

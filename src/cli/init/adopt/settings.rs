@@ -1,12 +1,12 @@
 //! Fits the configuration that `hathi init` makes for a new node to a server that has data, clients and settings.
 //! Reads and changes nothing else.
 
-use crate::cli::generate_config::takeover::{KeptSettings, merged, names_file};
+use crate::cli::generate_config::adoption::{KeptSettings, merged, names_file};
 use crate::cli::init::floating_address;
 use anyhow::ensure;
 use hathi_config::{RECOVERY_PARAMETERS, python_text};
 use hathi_postgres::RunningServer;
-use hathi_postgres::take_over::{FirstConfiguration, own_member_lines};
+use hathi_postgres::adopt::{FirstConfiguration, own_member_lines};
 use serde_json::{Value, json};
 use std::path::Path;
 
