@@ -22,7 +22,6 @@ pub struct HaSettings {
     /// The name of the cluster.
     pub scope: String,
     /// The cluster is a group of Citus, whose primary acts on the other groups without a commit.
-    #[serde(default)]
     pub is_citus_group: bool,
     /// The place where this member runs.
     pub site: Option<String>,

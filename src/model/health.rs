@@ -18,6 +18,5 @@ pub struct HealthFindings {
     /// The effects of this member's problems.
     pub fitness: Fitness,
     /// An interface of this machine has the floating address. No forecast needs this.
-    #[serde(default)]
     pub holds_floating_address: bool,
 }

@@ -172,7 +172,6 @@ pub struct StorageStatus {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_apply_delay: bool,
     /// How far this primary has archived its WAL.
-    #[serde(default)]
     pub archive: ArchiveProgress,
     pub restore: RestoreMarks,
     /// The id of a major upgrade that this member has begun, and has neither committed nor undone.

@@ -19,25 +19,20 @@ pub struct DetachState {
     /// Time at which this standby last detached.
     pub detached_at: Option<Millis>,
     /// Number of detachments in the series that ended then.
-    #[serde(default)]
     pub series_length: u32,
     /// The primary that did not answer the last pings, when the cycle began. No cycle waits for it.
     pub silent_primary: Option<MemberName>,
     /// The other members that had fallen silent with it. An election waits for them only if it needs them.
-    #[serde(default)]
     pub silent_members: Vec<MemberName>,
     /// The heartbeats of this member have ended, so the cluster is not armed.
     pub has_no_heartbeats: bool,
     /// The primary does not count the pings of this member, so the cluster is not armed.
-    #[serde(default)]
     pub is_ping_refused: bool,
     /// What the agent's checks had found when the cycle began.
-    #[serde(default)]
     pub health: HealthFindings,
     /// The version of `/sync` under which the last election needed no detachment.
     pub waived_for: Option<Version>,
     /// Since when the winner of the last election has waited for its former primary to stop.
-    #[serde(default)]
     pub awaits_stop_since: Option<Millis>,
 }
 

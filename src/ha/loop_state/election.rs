@@ -24,14 +24,12 @@ pub struct ElectionState {
     /// written by another leader. (INV-8, INV-17)
     pub race_view: Option<Arc<ClusterView>>,
     /// That race followed a switchover, so the former leader connects in a moment.
-    #[serde(default)]
     pub was_switchover: bool,
     /// The version of an empty `initialize`, and since when no member seems to be creating the cluster.
     pub idle_initialize: Option<(Version, Millis)>,
     /// The last races in a row that this member could have won, and left to a better one that is overdue.
     pub yielded_races: u32,
     /// The longest time between two views since the leader lock was last seen, in milliseconds.
-    #[serde(default)]
     pub longest_gap_ms: u64,
     /// Start of the time without a leader, and whether WAL still arrives.
     leaderless: Option<LeaderlessSince>,

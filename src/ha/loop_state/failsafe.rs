@@ -12,14 +12,12 @@ pub struct FailsafeState {
     /// Entries that were written since, but not yet seen in a view: they may be in force.
     pub unconfirmed: BTreeMap<String, String>,
     /// Whether the mode was on in the last view.
-    #[serde(default)]
     was_enabled: Option<bool>,
     /// Last time at which the mode may have been on.
     pub last_enabled_at: Option<Millis>,
     /// Start of this agent's first cycle.
     pub agent_started_at: Option<Millis>,
     /// A leader has told this agent that it needs no promise, so none of an earlier agent binds.
-    #[serde(default)]
     pub are_old_promises_void: bool,
 }
 

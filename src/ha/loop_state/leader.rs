@@ -18,15 +18,12 @@ pub struct LeaderState {
     /// A cycle requests the checkpoint, and the HA loop runs it.
     pub checkpoint: PromotionCheckpoint,
     /// The reason for the next row of `/history`; `None` unless this member acquired the lock as a standby.
-    #[serde(default)]
     pub election_cause: Option<String>,
     /// The timeline for which it was checked whether this primary has made the checkpoint after its promotion.
     pub checked_timeline: Option<Timeline>,
     /// The position of this primary since which all its commits wait for standbys.
-    #[serde(default)]
     pub commits_wait_from: Option<(Timeline, Lsn)>,
     /// A cycle has begun to end the hung server, which still exists.
-    #[serde(default)]
     pub is_killing_server: bool,
     /// This member owned the lock as a standby leader, and no guard is armed for it.
     pub is_standby_leader: bool,

@@ -41,7 +41,6 @@ pub struct NameState {
     /// A view has shown the record of this agent, so none from before a reboot can follow.
     pub has_seen_own_record: bool,
     /// Each view so far had the lock in this name, and none had the record of another agent.
-    #[serde(default)]
     pub is_lock_from_start: bool,
     pub other: Option<Sighting>,
 }

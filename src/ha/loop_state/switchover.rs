@@ -65,7 +65,6 @@ pub struct SwitchoverState {
     /// until its promotion is done.
     pub takeover_start: Option<(Lsn, Millis)>,
     /// The first of the views in a row that have shown a free lock. An election may take several cycles.
-    #[serde(default)]
     pub unlocked_at: Option<Millis>,
     pub failback: FailbackState,
 }

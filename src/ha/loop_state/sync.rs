@@ -17,7 +17,6 @@ pub struct SyncTracking {
     /// A change was requested, and has not been seen in force yet.
     pub is_change_pending: bool,
     /// This agent has put names in force. Until then the file may have others, which an earlier agent wrote and did not reload.
-    #[serde(default)]
     pub has_applied_names: bool,
     /// Time at which this primary began to wait for a standby to catch up.
     pub waiting_since: Option<Millis>,

@@ -36,7 +36,6 @@ pub struct SlotState {
     /// Restarts of the server to copy each logical slot.
     copies: BTreeMap<String, RepeatBackoff>,
     /// The number of declared logical slots that the leader has not published, and since when it is that number.
-    #[serde(default)]
     unpublished: (usize, Millis),
 }
 
