@@ -71,7 +71,7 @@ impl Change {
             "initialize" => Some(Self::Initialize),
             "config" | "operation" => Some(Self::Config),
             "leader" => (before != after).then_some(Self::Leader),
-            "status" | "optime/leader" => Some(Self::Status),
+            "status" => Some(Self::Status),
             "sync" => Some(Self::Sync),
             "failover" => Some(Self::Failover),
             "history" => Some(Self::History),

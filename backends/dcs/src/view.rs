@@ -1,8 +1,8 @@
 //! The cluster as one read of the DCS returned it.
 
 use crate::{
-    CitusGroup, Failover, Failsafe, History, Lsn, MemberData, MemberName, Removal, Status,
-    StoreRecord, SyncState, SystemId, Version,
+    CitusGroup, Failover, Failsafe, History, MemberData, MemberName, Removal, Status, StoreRecord,
+    SyncState, SystemId, Version,
 };
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -189,7 +189,6 @@ impl ClusterView {
 #[derive(Debug, Default)]
 pub struct ViewBuilder {
     view: ClusterView,
-    legacy_optime: Option<Lsn>,
 }
 
 impl ViewBuilder {
@@ -218,7 +217,6 @@ impl ViewBuilder {
                 view.status = Status::parse(value);
                 view.status_version = Some(version);
             }
-            "optime/leader" => self.legacy_optime = value.trim().parse().ok().map(Lsn),
             "failover" => view.failover = Some(Stored { value: Failover::parse(value), version }),
             "sync" => view.sync = Some(Stored { value: SyncState::parse(value), version }),
             "history" => view.history = LAST_HISTORY.parse(value, History::parse),
@@ -242,14 +240,8 @@ impl ViewBuilder {
         self
     }
 
-    /// Finishes the view: sorts the members, leaves out those that are removed, and uses the old key
-    /// `optime/leader` if there was no `status`.
+    /// Finishes the view: sorts the members, and leaves out those that are removed.
     pub fn build(mut self) -> ClusterView {
-        if self.view.status_version.is_none()
-            && let Some(optime) = self.legacy_optime
-        {
-            self.view.status.optime = optime;
-        }
         let mut members = std::mem::take(&mut self.view.members);
         // A record outlasts its agent by up to a ttl. Patroni ignores a removal, so its record stays visible.
         members.retain(|it| it.data.agent.is_none() || self.view.removal(&it.name).is_none());
@@ -285,6 +277,7 @@ fn parse_config(text: &str) -> Option<Arc<Map<String, Value>>> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::Lsn;
 
     #[test]
     fn a_view_is_built_from_flat_keys() {
@@ -307,7 +300,7 @@ mod tests {
         assert!(view.leader_member().is_none());
         assert!(view.config.is_none());
         assert_eq!(view.unreadable_config, Some(Version(4)));
-        assert_eq!(view.status.optime, Lsn(77));
+        assert_eq!(view.status, Status::default());
         assert!(view.is_bootstrapping());
     }
 

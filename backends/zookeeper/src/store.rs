@@ -23,10 +23,9 @@ pub(crate) type Keys = BTreeMap<String, Entry>;
 
 /// The leader comes first: a client that reads that the lock is free then also reads what was written before
 /// that.
-const RECORD_NAMES: [&str; 10] = [
+const RECORD_NAMES: [&str; 9] = [
     "leader",
     "status",
-    "optime/leader",
     "config",
     "initialize",
     "sync",
