@@ -57,7 +57,7 @@ impl ClusterHistory {
     /// Reads the history for a restore that is not decided yet.
     pub fn of(restore: &Restore, view: &ClusterView) -> Self {
         let mut other_ids: Vec<String> =
-            restore.abandoned.iter().filter_map(|old| old.system_id.clone()).collect();
+            restore.abandoned.iter().map(|old| old.system_id.clone()).collect();
         if let Some(upgrade) = Upgrade::last(view) {
             let (current, outdated) = upgrade.system_ids();
             other_ids.extend([current.to_owned(), outdated.to_owned()]);
@@ -79,10 +79,10 @@ impl ClusterHistory {
     /// Returns the last timeline of the history that data with this identifier had at `time`, or have now. A recovery
     /// follows its ancestors by itself. `None`: it is not known, as for data from before an upgrade.
     pub fn lineage_at(&self, system_id: &str, time: Option<DateTime<Utc>>) -> Option<Lineage> {
-        let ended_later = self.abandoned.iter().find(|old| {
-            time.is_some_and(|time| time < old.until)
-                && old.system_id.as_deref().is_none_or(|id| id == system_id)
-        });
+        let ended_later = self
+            .abandoned
+            .iter()
+            .find(|old| time.is_some_and(|time| time < old.until) && old.system_id == system_id);
         match ended_later {
             Some(old) => Some(Lineage { timeline: old.timeline, ends: Vec::new() }),
             None => (system_id == self.system_id).then(|| self.present.clone()),
@@ -100,7 +100,7 @@ mod tests {
         let ended = |timeline, hour, id: &str| AbandonedTimeline {
             timeline: Timeline(timeline),
             until: at(hour),
-            system_id: Some(id.to_owned()),
+            system_id: id.to_owned(),
         };
         let history = ClusterHistory {
             system_id: "new".into(),

@@ -194,9 +194,8 @@ pub enum RestoreCheck {
 pub struct AbandonedTimeline {
     pub timeline: Timeline,
     pub until: DateTime<Utc>,
-    /// The system identifier of the data with this timeline. `None`: an earlier version has written the entry.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub system_id: Option<String>,
+    /// The system identifier of the data with this timeline.
+    pub system_id: String,
 }
 
 /// True for a text that is safe in a path and in a command line.
@@ -217,7 +216,7 @@ impl Restore {
         Self::parse(value).filter(|it| it.step.is_decided())
     }
 
-    /// The system identifier of the restored data. An earlier hathi has not recorded it.
+    /// The system identifier of the restored data; until the decision, that of the present ones.
     pub fn result_id(&self) -> &str {
         self.restored_id.as_deref().unwrap_or(&self.system_id)
     }

@@ -293,11 +293,6 @@ impl NodeFile {
         for file in self.files(&AUTHORITY_KEYS) {
             let (of_old, others): (Vec<_>, Vec<_>) =
                 read_certificates(file)?.into_iter().partition(|one| old.has_signed(one));
-            if of_old.iter().any(|one| one.pathlen().is_some()) {
-                let why = "it is from an earlier hathi, and allows no successor; on each node replace it by an empty file of \
-                           the agent's user, run `hathi renew-certificate`, and give the new file to all clients";
-                return Err(SecretError::in_file(file, why));
-            }
             if !of_old.is_empty() {
                 let content = new.certificate()? + &to_pem(others.iter())?;
                 replacements.push(Replacement::stage(file, &content)?);

@@ -222,7 +222,7 @@ impl Steps<'_> {
     /// The one write that decides. No new primary starts before it, because even a read there may change the files that
     /// both versions share. A failure is a write to the same record, so the two exclude each other.
     async fn decide(&self) -> Result<(), String> {
-        let (until, system_id) = (self.host.wall_time(), Some(self.upgrade.system_id.clone()));
+        let (until, system_id) = (self.host.wall_time(), self.upgrade.system_id.clone());
         // A restore to an earlier time must follow this timeline, which `/history` is about to forget.
         let checkpoint = self.upgrade.checkpoint;
         let ended =

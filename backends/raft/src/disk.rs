@@ -6,9 +6,9 @@
 
 use crate::error::StartError;
 use crate::reserve;
-use std::fs::{DirBuilder, File, OpenOptions, Permissions};
+use std::fs::{DirBuilder, File, OpenOptions};
 use std::io;
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 /// The files contain `/config`, which may contain secrets.
@@ -126,17 +126,11 @@ pub(crate) struct DataDir {
 }
 
 impl DataDir {
-    /// Creates the directory if it is missing, and locks it.
+    /// Creates the directory if it is missing, and locks it. An existing one may serve other programs, and keeps its
+    /// mode.
     pub(crate) fn open(path: &Path) -> Result<Self, StartError> {
         let data_dir_error = |error: io::Error| StartError::data_dir(path, error);
         DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(data_dir_error)?;
-        // Earlier versions left these readable. An existing directory may serve other programs, and keeps its mode.
-        for file in
-            ["log", "snapshot"].map(|name| path.join(name)).iter().filter(|file| file.is_file())
-        {
-            std::fs::set_permissions(file, Permissions::from_mode(FILE_MODE))
-                .map_err(data_dir_error)?;
-        }
         let lock = OpenOptions::new()
             .write(true)
             .create(true)

@@ -414,7 +414,7 @@ async fn roll_back(driver: &Driver<'_>, last: &Upgrade) -> Result<Outcome, CtlEr
             upgrade.abandoned.push(AbandonedTimeline {
                 timeline: view.history.cluster_timeline().max(of_leader).unwrap_or(Timeline(1)),
                 until: chrono::Utc::now(),
-                system_id: upgrade.bundle.as_ref().map(|it| it.system_id.clone()),
+                system_id: upgrade.system_ids().0.to_owned(),
             });
             (upgrade.is_rolled_back, upgrade.step, upgrade.leader) =
                 (true, OperationStep::Starting, member.clone());

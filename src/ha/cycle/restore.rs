@@ -273,8 +273,8 @@ async fn recover(cycle: &mut Cycle<'_>, restore: &Restore) -> Decision {
     let ended = |timeline, system_id| AbandonedTimeline { timeline, until, system_id };
     // Data from the other side of a major upgrade also end a timeline of their own.
     let other_id = restored_id.clone().filter(|id| *id != history.system_id);
-    let own = end.as_ref().zip(other_id).map(|(end, id)| ended(end.timeline, Some(id)));
-    let mut abandoned = vec![ended(history.present.timeline, Some(history.system_id.clone()))];
+    let own = end.as_ref().zip(other_id).map(|(end, id)| ended(end.timeline, id));
+    let mut abandoned = vec![ended(history.present.timeline, history.system_id.clone())];
     abandoned.extend(own);
     let decide = |it: &mut Restore| {
         it.step = OperationStep::Starting;

@@ -75,8 +75,8 @@ impl Operations {
 
     /// Returns the major version that the cluster had at this time; `None`: its present one, or not known.
     pub fn major_at(&self, time: DateTime<Utc>) -> Option<u32> {
-        let later = self.abandoned().into_iter().filter(|it| time < it.until);
-        later.filter_map(|it| it.system_id).find_map(|id| self.major_of(&id))
+        let mut later = self.abandoned().into_iter().filter(|it| time < it.until);
+        later.find_map(|it| self.major_of(&it.system_id))
     }
 
     /// Gives a new upgrade what the last one knows, because its record will replace that one.

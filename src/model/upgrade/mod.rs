@@ -223,13 +223,7 @@ impl Upgrade {
 
     /// False if the last restore came later. Then that says which data are the cluster's.
     pub fn is_in_force(&self, last: Option<&Restore>) -> bool {
-        last.is_none_or(|restore| {
-            // An earlier hathi has allowed a rollback after a restore.
-            let is_discarded = self.is_rolled_back
-                && restore.restored_id.is_none()
-                && restore.system_id == self.system_ids().1;
-            restore.id < self.id || is_discarded
-        })
+        last.is_none_or(|restore| restore.id < self.id)
     }
 
     /// True if this member has come at least so far.

@@ -219,14 +219,6 @@ async fn the_files_are_private() {
     let new = dir.join("new");
     drop(crate::disk::DataDir::open(&new).expect("a directory"));
     assert_eq!(new.metadata().expect("a directory").permissions().mode() & 0o777, 0o700);
-    std::fs::write(new.join("snapshot"), "").expect("a file");
-    std::fs::set_permissions(new.join("snapshot"), PermissionsExt::from_mode(0o644))
-        .expect("our file");
-    drop(crate::disk::DataDir::open(&new).expect("a directory"));
-    assert_eq!(
-        new.join("snapshot").metadata().expect("a file").permissions().mode() & 0o777,
-        0o600
-    );
 }
 
 /// Each mistake of an operator is one clear line, and does not take all the time there is.

@@ -402,7 +402,7 @@ impl Wanted {
     ) -> Self {
         let ended_later =
             history.abandoned.iter().find(|it| target.time.is_some_and(|at| at < it.until));
-        let id = ended_later.and_then(|it| it.system_id.as_ref()).unwrap_or(&history.system_id);
+        let id = ended_later.map_or(&history.system_id, |it| &it.system_id);
         let timeline = match &target.timeline {
             Some(text) => text.parse().ok().map(Timeline),
             None => history.lineage_at(id, target.time).map(|it| it.timeline),
