@@ -43,7 +43,6 @@ struct SharedFields {
     agent_start: AtomicU64,
     guard_pid: AtomicU64,
     guard_start: AtomicU64,
-    /// Zero in a page that an earlier version made.
     parent_pid: AtomicU64,
     parent_start: AtomicU64,
 }
@@ -118,8 +117,8 @@ fn hash(bytes: &[u8]) -> u64 {
     bytes.iter().fold(0xcbf2_9ce4_8422_2325, step)
 }
 
-/// Finds the page under which the server of this data directory runs. It has another name if an earlier version made it,
-/// or if the volume was mounted later. Its guard would stop the server, if the next agent wrote to another page.
+/// Finds the page under which the server of this data directory runs. It has another name if the volume was
+/// mounted later. Its guard would stop the server, if the next agent wrote to another page.
 fn page_of_server(directory: &Path, prefix: &str, data_dir: &Path) -> Option<PathBuf> {
     let identity = |path: &Path| path.metadata().ok().map(|it| (it.dev(), it.ino()));
     let own = identity(data_dir)?;

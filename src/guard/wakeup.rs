@@ -14,8 +14,7 @@ use rustix::time::{
 };
 use std::os::fd::OwnedFd;
 
-/// The signal that means "read the shared state". By default it is ignored. Guard processes of earlier
-/// versions do not handle it and poll instead.
+/// The signal that means "read the shared state". By default it is ignored.
 const WAKEUP_SIGNAL: Signal = Signal::URG;
 
 /// Polling interval if the kernel provides no timer.

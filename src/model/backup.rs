@@ -112,7 +112,7 @@ impl BackupRun {
         if self.is_verification() { "verification" } else { "backup" }
     }
 
-    /// True for the same run, also after a member of an earlier version has written it without what it does not know.
+    /// True for the same run, also if the record has a reason that only a later version knows.
     pub fn is_same(&self, other: &Self) -> bool {
         (&self.member, self.started) == (&other.member, other.started)
     }

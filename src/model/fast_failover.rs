@@ -73,7 +73,7 @@ obstacles! {
     RecentFailover = "recent_failover", "the last primary was one of several that were lost in a row",
     NoHeartbeats = "no_heartbeats", "the heartbeats of a member have ended",
     PingRefused = "ping_refused", "the primary's REST API refuses the pings of a standby",
-    Member = "member", "does not take part: it runs Patroni or an older hathi, or has not applied the setting",
+    Member = "member", "does not take part: it runs Patroni, or has not applied the setting",
     NoPrimary = "no_primary", "the cluster has no running primary",
     Switchover = "switchover", "a switchover or failover is under way",
     NoSynchronousStandby = "no_synchronous_standby", "too few synchronous standbys are there",

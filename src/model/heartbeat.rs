@@ -23,7 +23,7 @@ pub struct Heartbeat {
     pub needs_no_promise: bool,
     /// Its PostgreSQL is a primary, or may be one in a moment.
     pub may_write: bool,
-    /// It runs Patroni or an older hathi, which never detach.
+    /// It runs Patroni, which never detaches.
     pub cannot_detach: bool,
     pub detachment: Option<Detachment>,
     /// The primary that has not answered it for more than half of `fast_failover_timeout`.

@@ -62,7 +62,7 @@ impl HeartbeatDocument {
 }
 
 /// Reads the answer that is expected from the member `name` of the cluster `scope`; the status code does not matter.
-/// Patroni and an older hathi answer with their status document. `None`: it is neither, or a stranger's.
+/// Patroni answers with its status document. `None`: it is neither, or a stranger's.
 pub fn parse_heartbeat(body: &[u8], scope: &str, name: &MemberName) -> Option<Heartbeat> {
     let document: HeartbeatDocument = serde_json::from_slice(body).ok()?;
     let Some(may_write) = document.may_write else {

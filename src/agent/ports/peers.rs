@@ -299,7 +299,7 @@ impl PageLsnClient for HttpPeers {
         let answer = self.client().post(&url, request, by).await.map_err(|why| why.to_string())?;
         match answer.status.as_u16() {
             200 => serde_json::from_slice(&answer.body).map_err(|why| format!("{url}: {why}")),
-            501 => Err("it is Patroni, or an older hathi".into()),
+            501 => Err("it is Patroni".into()),
             status => {
                 Err(format!("{url}: {status} {:.200}", String::from_utf8_lossy(&answer.body)))
             }

@@ -108,7 +108,7 @@ pub fn record_writer<'a>(
         (Some(writer), Some(_)) if has_my_api && settings.former_agents.contains(writer) => true,
         // Either this machine before its reboot, or a snapshot of its disk on another one.
         (Some(writer), Some(me)) => writer.volume == me.volume && has_my_api && !has_seen_own,
-        // Patroni, or an earlier release.
+        // Patroni names no agent.
         (None, _) | (_, None) => has_my_api || record.conn_url.as_ref() == Some(&settings.conn_url),
     };
     if is_mine || is_mutated(Mutation::NameIsIdentity) { Writer::Me } else { Writer::Other(record) }

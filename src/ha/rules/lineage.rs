@@ -128,8 +128,8 @@ pub fn check_timeline(
             // Data that have followed a leader have its history.
             || end.timeline < led.unwrap_or(Timeline(1))
     };
-    // Patroni and earlier versions write no row for numbers that were passed over, so there the last promotion has
-    // to be enough. Patroni gives that row no time, and an earlier version has left no `led`.
+    // A `/history` that Patroni or hathi 0.1.0 has stored has no row for numbers that were passed over, so there the
+    // last promotion has to be enough. Patroni gives that row no time, and the note of 0.1.0 has no `led`.
     let last = rows.last().zip(ends.and_then(<[_]>::last));
     let is_last_promotion =
         last.is_some_and(|(row, end)| is_row_of(row, end) && (row.at.is_none() || led.is_none()));
@@ -222,7 +222,7 @@ mod tests {
             ("the cluster's", view(LED, SECOND, ""), 0, 2, &[(1, 500)], true),
             ("the same number", view(LED, SECOND, ""), 1, 2, &[(1, 400)], false),
             ("the same position", view(LED, SECOND, ""), 1, 3, &[(1, 500)], false),
-            ("skipped by an earlier version", view(LED, SECOND, ""), 0, 3, &[(1, 500)], true),
+            ("skipped by 0.1.0", view(LED, SECOND, ""), 0, 3, &[(1, 500)], true),
             ("skipped by Patroni", view(LED, r#"[[1,500,"r"]]"#, ""), 1, 3, &[(1, 500)], true),
             ("a later copy", view(LED, SECOND, ""), 2, 3, &[(1, 500), (2, 600)], false),
             (

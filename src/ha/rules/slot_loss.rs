@@ -52,7 +52,8 @@ pub fn usable_here(settings: &HaSettings, pg: &Observation) -> Vec<String> {
     usable.map(|(name, _)| name.clone()).collect()
 }
 
-/// True if `/status` has a position of this slot, and it is no member's. Earlier versions publish a slot without one as 0.
+/// True if `/status` has a position of this slot, and it is no member's. Version 0.1.0 has stored a slot without one
+/// as 0.
 pub fn is_in_status(view: &ClusterView, name: &str) -> bool {
     view.status.slots.get(name).is_some_and(|lsn| *lsn > Lsn(0))
         && !view.status.retain_slots.iter().any(|slot| slot == name)

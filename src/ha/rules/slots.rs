@@ -419,7 +419,7 @@ fn plan_permanent_slots(
         if !matches_cluster_type(slot, settings) {
             continue;
         }
-        // Earlier versions publish a slot without a position as 0.
+        // Version 0.1.0 has stored a slot without a position as 0.
         let published = view.status.slots.get(name).copied().filter(|lsn| *lsn > Lsn(0));
         let existing = pg.slots.iter().find(|slot| slot.name == *name && !slot.unsynced);
         let is_usable = existing.is_some_and(|it| it.logical.is_some() && slot.is(it) && !it.lost);

@@ -47,7 +47,7 @@ pub fn counts_for_member(pg: &Observation, sender: &WalSender) -> bool {
 }
 
 /// Says why a confirmation under this name would prove nothing about the member. New members with such a name do not
-/// start, but Patroni and older versions accepted it.
+/// start, but Patroni accepts it.
 pub fn name_defect(view: &ClusterView, name: &MemberName) -> Option<&'static str> {
     // PostgreSQL cuts the other name too.
     let cut =
