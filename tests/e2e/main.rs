@@ -20,6 +20,7 @@ mod program_exit;
 mod rest;
 mod route;
 mod scripts;
+mod stored;
 mod stores;
 mod tiers;
 mod validate_config;

@@ -221,6 +221,13 @@ mod tests {
     use SlotCondition::{Accepted, Kept, Lost, Outdated};
 
     #[test]
+    fn a_position_of_zero_is_none() {
+        let status = hathi_dcs::Status::parse(r#"{"optime":9,"slots":{"new":0,"old":5}}"#);
+        let view = ClusterView { status, ..ClusterView::default() };
+        assert_eq!(["new", "old"].map(|name| is_in_status(&view, name)), [false, true]);
+    }
+
+    #[test]
     fn only_the_operator_ends_a_loss() {
         let found = [Found::Usable, Found::Unusable, Found::Physical, Found::Nothing];
         for (recorded, was_published, expected) in [
