@@ -2,7 +2,7 @@
 
 use crate::Login;
 use hathi_config::LOGIN_OPTIONS;
-use hathi_dcs::split_host_port;
+use hathi_dcs::{UrlParts, split_host_port};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -22,10 +22,13 @@ struct Url<'a> {
 impl<'a> Url<'a> {
     /// Splits a URL; `None` if it has neither of libpq's schemes.
     fn parse(url: &'a str) -> Option<Self> {
-        let rest = url.strip_prefix("postgres://").or_else(|| url.strip_prefix("postgresql://"))?;
-        let (location, query) = rest.split_once('?').unwrap_or((rest, ""));
-        let (authority, dbname) = location.split_once('/').unwrap_or((location, ""));
-        let (login, hosts) = authority.rsplit_once('@').unwrap_or(("", authority));
+        let UrlParts { scheme: Some("postgres" | "postgresql"), login, hosts, tail } =
+            UrlParts::of(url)
+        else {
+            return None;
+        };
+        let (path, query) = tail.split_once('?').unwrap_or((tail, ""));
+        let (login, dbname) = (login.unwrap_or_default(), path.strip_prefix('/').unwrap_or(path));
         let (hosts, ports): (Vec<_>, Vec<_>) = hosts.split(',').map(split_host_port).unzip();
         Some(Self { login, hosts: decode(&hosts.join(",")), ports, dbname: decode(dbname), query })
     }
