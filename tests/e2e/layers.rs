@@ -70,7 +70,7 @@ fn each_crate_uses_only_the_rows_below_its_own() {
 }
 
 /// Returns the product code of a folder without comments, each file with the path of its module.
-fn sources(folder: &str) -> Vec<(Vec<String>, String)> {
+pub(crate) fn sources(folder: &str) -> Vec<(Vec<String>, String)> {
     fn read(folder: &Path, parent: &[String], found: &mut Vec<(Vec<String>, String)>) {
         for entry in std::fs::read_dir(folder).expect("a folder of sources") {
             let path = entry.expect("a directory entry").path();

@@ -7,6 +7,7 @@
 mod as_root;
 mod blackbox;
 mod book;
+mod counts;
 mod ctl;
 mod demo;
 mod differences;
