@@ -129,7 +129,7 @@ mod tests {
     fn a_url_replaces_the_store() {
         let yaml = "consul: {host: a}\nredis: {host: b, password: old}\n";
         let config = loaded(yaml, &[], Some("redis://c/other"));
-        let Some(DcsSection::Redis(redis)) = config.dcs else { panic!("no redis") };
+        let Some(DcsSection::Redis(redis)) = config.dcs.clone() else { panic!("no redis") };
         assert_eq!(redis.hosts[0].to_string(), "c:6379");
         assert_eq!(redis.password.unwrap().expose(), "old");
         assert_eq!(config.namespace(), "other");
