@@ -119,7 +119,9 @@ async fn a_saved_store_is_restored_into_the_one_that_init_has_prepared() {
         write(&dir.path().join("saved.json"), &text);
         hathi(dir.path(), "ctl -c ctl.yml dcs restore --force saved.json");
         let mut again = parse(&hathi(dir.path(), "ctl -c ctl.yml dcs save -").0);
-        let saved = parse(&text);
+        let mut saved = parse(&text);
+        // A copy must not bring back the claim of a backup, so the command leaves that record out.
+        saved["operation"]["backups"] = Value::Null;
         again["saved_at"] = saved["saved_at"].clone();
         assert_kept(&again, &saved, release);
         store.shutdown().await;
