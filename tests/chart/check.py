@@ -130,7 +130,8 @@ class Chart(unittest.TestCase):
                 self.assertRegex(done.stderr, f"{value}.*{words}")
 
     def test_each_section_of_the_configuration_is_allowed_or_refused_on_purpose(self):
-        keys = re.findall(r'"([a-z][\w.]*)": [A-Z]', Path("src/config/key_table.rs").read_text())
+        table = Path("src/config/key_table.rs").read_text().split("\nkeys! {")[1]
+        keys = re.findall(r'"([a-z][\w.]*)": [A-Z]', table)
         allowed = load("docker/chart/values.schema.json")["properties"]["config"]["properties"]
         refused = {
             "the chart names the cluster and its members": "name scope namespace",
