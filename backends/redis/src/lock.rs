@@ -47,6 +47,7 @@ impl RedisStore {
                 flag(claim.create && trusted),
                 flag(claim.renew && trusted),
                 flag(claim.force && trusted),
+                sent_at.0.to_string(),
             ])
         };
         match self.servers.call_on(by, arguments).await?.reply {
@@ -90,8 +91,6 @@ impl LeaderKey for RedisStore {
 
     /// The first request of a renewal creates nothing, because a delayed copy of it may arrive after this
     /// member released the lock. Only if the key has vanished does a second request create it.
-    ///
-    /// A known gap: a delayed copy from before an increase of the ttl sets the old ttl again, counted from its arrival.
     async fn renew(&self, by: Deadline) -> Result<(), DcsError> {
         if self.claim(ClaimRights { create: false, renew: true, force: false }, by).await? {
             return Ok(());

@@ -1,5 +1,6 @@
 -- All operations of the store. ARGV[1] is the operation, KEYS[1] the cluster's prefix. A record is a hash: v
 -- is the value, r the revision of its last write, l the lease to which it is bound, w the call that wrote it.
+-- The lock also has s, the time on its owner's clock at which the newest request was sent.
 local P, op = KEYS[1], ARGV[1]
 -- S is the prefix of the scope, and G the Citus group, if there is one. The set S:groups lists the groups.
 local S, G = string.match(P, '^(.*})/?(%d*)$')
@@ -93,13 +94,18 @@ elseif op == 'lock' then
   -- again. force: the lock may be taken from any owner.
   local me, lease, ttl = ARGV[2], ARGV[3], tonumber(ARGV[4])
   local create, renew, force = ARGV[5] == '1', ARGV[6] == '1', ARGV[7] == '1'
-  local e = get('leader')
+  local e, key, sent = get('leader'), P .. '/leader', ARGV[8]
   if e and e.l == lease and e.v == me then
-    redis.call('PEXPIRE', P .. '/leader', ttl)
+    -- A request that a later one has overtaken may carry a shorter ttl than the owner counts on.
+    if tonumber(sent) >= tonumber(redis.call('HGET', key, 's') or 0) then
+      redis.call('HSET', key, 's', sent)
+      redis.call('PEXPIRE', key, ttl)
+    end
     return { 1, tonumber(e.r) }
   end
   if e == nil and not create then return { 2 } end
   if e and not force and not (renew and e.v == me) then return refused(e) end
+  redis.call('HSET', key, 's', sent)
   return { 1, put('leader', me, lease, ttl, '') }
 elseif op == 'rewrite' then
   local me, lease, e = ARGV[2], ARGV[3], get('leader')

@@ -3,7 +3,7 @@
 use super::harness::{TIMING, backend, config, connection};
 use hathi_dcs::conformance::{soon, until};
 use hathi_dcs::sections::RedisSection;
-use hathi_dcs::{Dcs, DcsError, Expect, Freshness, MemberData, SyncState};
+use hathi_dcs::{Dcs, DcsError, Expect, Freshness, MemberData, SyncState, Timing};
 use hathi_test_support::{Redis, RedisOptions};
 
 /// A client that only reads leaves nothing, not even where each reading asks the replicas.
@@ -19,6 +19,24 @@ async fn a_reader_leaves_nothing() {
     let left: i64 =
         redis::cmd("TTL").arg(&keys[0]).query_async(&mut beside).await.expect("a healthy Redis");
     assert!((1..=60).contains(&left), "{left}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_late_renewal_does_not_shorten_the_lock() {
+    let redis = Redis::start(RedisOptions::default()).await;
+    let (mut beside, key) = (connection(&redis, 0).await, "{/service/batman}/leader");
+    let a = backend(config(&redis), "a", TIMING);
+    until("it is given away", || async { a.acquire_leader(soon()).await.ok() }).await;
+    a.set_timing(Timing { ttl: 6_000, ..TIMING });
+    a.renew_leader(soon()).await.expect("my own lock");
+    // The next request then looks an hour older than that renewal.
+    let mut later = redis::cmd("HINCRBY");
+    later.arg(key).arg("s").arg(3_600_000).exec_async(&mut beside).await.expect("a healthy Redis");
+    a.set_timing(TIMING);
+    a.renew_leader(soon()).await.expect("my own lock");
+    let left: u64 =
+        redis::cmd("TTL").arg(key).query_async(&mut beside).await.expect("a healthy Redis");
+    assert!(left > 5_000, "{left}");
 }
 
 /// All keys are in one slot, and each record is a hash with its value and revision. Keys with a lease
