@@ -674,6 +674,7 @@ impl Postgres for AgentPorts {
             let from = from.ok_or_else(|| failed("pg_basebackup", "no data"))?;
             let name = world.nodes[source].name.clone();
             world.say(node, 29, |_| format!("cloned from {name}"));
+            world.slots.consumer.forget_copy(node);
             let server = world.server(node);
             (server.data, server.half_copy) = (Some(from.copy()), None);
             Ok(())
