@@ -18,6 +18,9 @@ use tokio::time::timeout;
 const MIN_REQUEST_TIMEOUT: Duration = Duration::from_millis(900);
 /// Pause before the members are asked again.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Time for a member of hathi that does not tell what it has applied. A change of `/config` wakes it at once, and its
+/// record follows after one reload of PostgreSQL.
+const UNTOLD_GRACE: Duration = Duration::from_secs(3);
 
 /// Asks for the hash of a configuration that `--api-url` has shown with masks.
 async fn hash_of_masked(context: &Context<'_>, config: &Map<String, Value>) -> Option<u32> {
@@ -27,7 +30,8 @@ async fn hash_of_masked(context: &Context<'_>, config: &Map<String, Value>) -> O
 }
 
 /// Returns a view whose member records show what `/config` leaves pending. Members that do not tell what they have applied
-/// are not waited for: those of Patroni, and those that do not answer, which a warning names.
+/// are not waited for: those of Patroni, and those that do not answer, which a warning names. A member of hathi without
+/// diagnostics gets a fixed time, and a warning too.
 ///
 /// # Errors
 /// The DCS does not answer, or a member has not applied the configuration by `by`.
@@ -48,12 +52,18 @@ pub async fn load_view_when_applied(
             Some((name, _)) => Err(CtlError::refused(format!(
                 "{name} has not applied the dynamic configuration yet; hathi ctl doctor shows whether it reaches the DCS"
             ))),
+            None if answers.iter().any(|(_, answer)| has_grace(answer, wait)) => Ok(None),
             None => {
                 for (name, answer) in &answers {
                     if let Err(why) = answer {
-                        context.console.warn(format!(
-                            "{name} does not answer; its record may be out of date: {why}"
-                        ));
+                        let what = if is_untold(answer) {
+                            "does not tell what it has applied"
+                        } else {
+                            "does not answer"
+                        };
+                        context
+                            .console
+                            .warn(format!("{name} {what}; its record may be out of date: {why}"));
                     }
                 }
                 cluster.load_view().await.map(Some)
@@ -64,6 +74,16 @@ pub async fn load_view_when_applied(
         .at_most(by.left())
         .until_view(cluster, StoreFailure::Ends, look)
         .await
+}
+
+/// True if the member has answered, but without diagnostics.
+fn is_untold(answer: &Result<bool, String>) -> bool {
+    answer.as_ref().is_err_and(|why| why.as_str() == NO_DIAGNOSTICS)
+}
+
+/// True while such a member may still be applying a change that was made just before the wait began.
+fn has_grace(answer: &Result<bool, String>, wait: &Wait) -> bool {
+    is_untold(answer) && wait.elapsed() < UNTOLD_GRACE && !wait.is_over()
 }
 
 /// True if the member has not applied the configuration with this hash, or if its record does not show the result yet.
@@ -85,5 +105,19 @@ async fn is_config_pending(
         Some(_) => {
             Ok(context.api_url.is_some() && status.pending_restart != member.data.pending_restart)
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_member_without_diagnostics_gets_time_and_only_within_the_limit() {
+        let (untold, wait) = (Err(NO_DIAGNOSTICS.to_owned()), Wait::every(POLL_INTERVAL));
+        assert!(has_grace(&untold, &wait));
+        assert!(!has_grace(&Err("refused".to_owned()), &wait));
+        assert!(!has_grace(&Ok(false), &wait));
+        assert!(!has_grace(&untold, &wait.at_most(Duration::ZERO)));
     }
 }
