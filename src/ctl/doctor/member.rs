@@ -79,10 +79,11 @@ fn check_member(view: &ClusterView, member: &MemberReport) -> Vec<Finding> {
         let what = "its HA loop is not checked: GET /liveness has no answer";
         findings.push(Finding::skipped(Check::Member, name, what));
     }
-    // This line is also that of `fencing`, which reads the same diagnostics.
+    // This line is also that of `fencing` and of `backup`, which read the same diagnostics.
     if member.lacks_diagnostics() {
-        let what =
-            format!("its lease and its requests to the DCS are not checked: {NO_DIAGNOSTICS}");
+        let what = format!(
+            "its lease, checks, archive and requests to the DCS are not checked: {NO_DIAGNOSTICS}"
+        );
         findings.push(Finding::skipped(Check::Member, name, what));
     }
     // Both times come from the member's wall clock, which may have jumped. A member that still knows the leader has read
@@ -128,7 +129,7 @@ mod tests {
         let member = MemberReport { is_alive: None, runs_hathi: true, ..good };
         let expected = [
             (Severity::Skipped, "/liveness"),
-            (Severity::Skipped, "checked: its version of hathi"),
+            (Severity::Skipped, "archive and requests to the DCS are not checked: its version"),
         ];
         assert_findings(&check_agents(&cluster(&[]), &[member]), &expected);
     }
