@@ -64,10 +64,12 @@ pub(crate) fn decide(pause: &mut Option<Pause>, facts: &Facts<'_>) -> Step {
             CitusEventKind::BeforeDemote => {
                 *pause = Some(Pause { announcer, is_leaving: true, until });
                 let cooldown_ms = event.cooldown_ms.unwrap_or(facts.state.retry_timeout_ms);
+                // The sessions in the way must be ended while the pause still has time for the change.
                 let cooldown_ms = cooldown_ms.clamp(SHORT_COOLDOWN_MS, timeout_ms / 2);
                 return Step::Hold { until, cooldown_ms, successor: None };
             }
             CitusEventKind::BeforePromote if primary.is_none() => {
+                // A pause is not prolonged, so that a change holds the writes for one timeout at most.
                 let earlier = pause.as_ref().map(|it| it.until);
                 let until = earlier.unwrap_or(until);
                 *pause = Some(Pause { announcer, is_leaving: false, until });

@@ -37,6 +37,7 @@ pub fn position_to_publish(status: &Status, pg: &Observation) -> Option<Lsn> {
     match (matches!(pg.server, ServerStatus::Primary { .. }), pg.storage.archive) {
         (false, _) | (true, ArchiveProgress::Off) => None,
         (true, ArchiveProgress::Unknown) => status.archived,
+        // While no segment waits this equals `optime`, so an idle cluster does not write `/status` for it.
         (true, ArchiveProgress::Before(lsn)) => Some(lsn),
     }
 }

@@ -570,6 +570,7 @@ impl BackupSituation {
         let (first, longest) = RETRY_PAUSE_MS;
         match self.record.failures().take(MAX_RESULTS).count() {
             failures if failures == 0 || self.record.requested.is_some() => 0,
+            // A cancelled backup counts as failed, and must not begin again at once.
             _ if self.record.is_cancelled => longest,
             failures => (first << (failures - 1)).min(longest),
         }

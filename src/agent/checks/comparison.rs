@@ -154,6 +154,8 @@ impl Comparison {
         self.result = Some((leader.name.clone(), found));
     }
 
+    /// Saves the differences that would corrupt data. They keep this member from leading, and the next agent may find
+    /// no leader to compare with.
     async fn save(&self) {
         let (file, mut result) = (self.file.clone(), self.result.clone());
         result.iter_mut().for_each(|(_, differences)| differences.retain(is_corrupting));

@@ -114,6 +114,7 @@ async fn read_status(stream: &mut BufReader<UnixStream>) -> Option<RouterStatus>
     let mut line = Vec::new();
     stream.take(LINE_LIMIT).read_until(b'\n', &mut line).await.ok()?;
     let mut status: RouterStatus = serde_json::from_slice(&line).ok()?;
+    // Any local process may have sent these texts, and they reach the log and the operator's terminal.
     for text in [&mut status.stranger, &mut status.error].into_iter().flatten() {
         *text = text.replace(char::is_control, " ");
     }

@@ -64,6 +64,7 @@ static LATENESS: Mutex<Lateness> =
     Mutex::new(Lateness { debt_ms: 0, at: Millis(0), is_starved: false });
 
 /// The time that this process has lost by late timers. A quarter of all time that passes is taken off it.
+/// So delays add up only while the timers lose more than a quarter of the time.
 #[derive(Debug, Default)]
 struct Lateness {
     debt_ms: u64,

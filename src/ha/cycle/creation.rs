@@ -17,6 +17,7 @@ fn member_with_data<'a>(view: &'a ClusterView, me: &MemberName) -> Option<&'a Me
 }
 
 /// True if the DCS has only what `hathi ctl remove` leaves: a `/history` without rows.
+/// That counts as a permit, because the operator has given the cluster up.
 fn is_removed(view: &ClusterView) -> bool {
     let has_empty_history = view.history.readable && view.history.entries.is_empty();
     has_empty_history && view.config.is_none() && view.status.optime == Lsn(0)
@@ -60,6 +61,7 @@ fn judge(
     marks: &CreationMarks,
     has_seen_data: bool,
 ) -> Result<(), String> {
+    // No permit overrules this: that member can bring the cluster back.
     if let Some(member) = member_with_data(view, me) {
         return Err(format!("the DCS does not know the cluster, but {member} has its data"));
     }

@@ -394,6 +394,8 @@ pub async fn is_promotion_overdue(cycle: &mut Cycle<'_>) -> bool {
         cycle.wake_at(now.plus(limit_ms - stalls_ms));
         return false;
     }
+    // If `/sync` has no voters by now, as after a failover in priority mode that is not strict, it vouches for no
+    // other member. The lock then stays here, and the wait becomes the problem `promotion`.
     let may_abandon = !cycle.settings.pause && !cycle.loop_state.progress.has_abandoned_promotion;
     may_abandon && on_leader::can_any_member_take_over(cycle).await
 }

@@ -130,6 +130,7 @@ async fn observe_postgres(
 
 /// Accepts the copy that a watch of the DCS keeps up to date while the cluster has a leader and nothing happened. A
 /// stalled watch would make the record of another agent with this name look abandoned.
+/// In an outage that copy may show the old leader for a while. That is harmless, because a standby only waits then.
 fn required_freshness(loop_state: &LoopState, urgent: bool) -> Freshness {
     let has_leader = loop_state.view.as_ref().is_some_and(|(view, _)| !view.is_unlocked());
     if has_leader && !urgent && !loop_state.needs_latest_view && loop_state.name.other.is_none() {

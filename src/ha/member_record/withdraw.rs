@@ -23,6 +23,7 @@ pub fn exclude_from_sync(mut data: MemberData) -> MemberData {
 }
 
 /// True if strict mode keeps this standby in `/sync`, because no other one can take its place.
+/// A wait for its removal would only delay the stop by two `loop_wait`.
 fn is_last_standby(settings: &HaSettings, view: &ClusterView) -> bool {
     let primary = view.status.current_site.as_deref();
     let may_replace = |member: &Member| {

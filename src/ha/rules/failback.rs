@@ -15,6 +15,7 @@ use std::cmp::Reverse;
 
 const DAY_MS: u64 = 86_400_000;
 /// The number of promotions within a day from which there is no failback.
+/// Each failback that stops the primary adds one, so a member that fails after each promotion gets three a day at most.
 const MAX_PROMOTIONS: u32 = 6;
 /// A backlog of the replay that is always tolerated, because a busy standby is seldom without one.
 const TOLERATED_BACKLOG_BYTES: u64 = 16 << 20;
@@ -28,7 +29,8 @@ pub struct FailbackState {
     is_confirmed: bool,
     /// The number of requests that this member has made since it acquired the leader lock.
     attempts: u32,
-    /// The candidate of the last request, until a view lacks that request.
+    /// The candidate of the last request, until a view lacks that request. `/failover` does not name its author, so a
+    /// new agent takes the request for an operator's, and does not withdraw it.
     requested: Option<MemberName>,
 }
 

@@ -184,6 +184,8 @@ pub fn check_candidate(
     }
     let Some(&first) = silent.first() else { return Ok(()) };
     let tolerated = usize::from(!is_synchronous || me.is_strict);
+    // The last leader has every commit itself. Data from before the noted timeline lack some, which any silent member
+    // may have.
     if Some(me.timeline) < note.timeline || !note.was_leader && silent.len() > tolerated {
         return Err(ElectionRefusal::SilentPeers(silent.into_iter().cloned().collect()));
     }

@@ -209,6 +209,7 @@ impl Backlogs {
             (Work::Archive | Work::Consumer(_), Occasion::Shutdown) => None,
             (Work::Archive, Occasion::Switchover) if has_too_few_standbys => Some(of_commits),
             (Work::Archive, Occasion::Switchover) if others.len() < count => Some(Need::Delays),
+            // Never required, because the stop of a restart ends an archiver that does not finish.
             (Work::Archive, Occasion::Restart) => Some(Need::Delays),
             (Work::Archive, Occasion::Switchover)
             | (Work::Consumer(_), Occasion::Switchover | Occasion::Restart) => Some(Need::Optional),

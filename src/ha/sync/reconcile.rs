@@ -111,8 +111,8 @@ pub async fn run(cycle: &mut Cycle<'_>) -> Option<Millis> {
                 Ok(()) => {}
                 Err(DcsError::Conflict { .. }) if !read_once => {
                     read_once = true; // A refused write is repeated only once in a cycle.
-                    // Another leader wrote the conflicting value, so `/sync` belongs to that
-                    // leader. (INV-12)
+                    // If another leader has written the conflicting value, `/sync` is no longer this
+                    // member's. (INV-12)
                     if !cycle.reload_view().await
                         || cycle.view.leader_name() != Some(cycle.my_name())
                     {

@@ -68,6 +68,7 @@ pub async fn prepare(
     if reason == HandoverReason::Switchover {
         run_while_lease_renewed(context, prewarm::warm_successors(context)).await;
     }
+    // Prewarming does not count against `primary_stop_timeout`.
     let immediate_at = immediate_at.map(|at| at.plus(ports.clock.now().since(started_at)));
     let how = StopRequest {
         mode: StopMode::Fast,
