@@ -58,6 +58,7 @@ pub(super) fn force_parameters(section: &mut Postgresql) {
     // Shards move by logical replication.
     parameters.insert("wal_level".into(), "logical".into());
     let number = |name: &str| parameters.get(name)?.parse::<i64>().ok();
+    // Citus commits across groups in two phases. The factor is Patroni's, so a change of the agent needs no restart.
     if let (Some(0), Some(connections)) = (number(PREPARED_PARAMETER), number("max_connections")) {
         parameters.insert(PREPARED_PARAMETER.into(), connections.saturating_mul(2).to_string());
     }

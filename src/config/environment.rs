@@ -38,7 +38,7 @@ pub(super) fn apply(document: &mut Document, environment: &Environment) -> Vec<C
             Ok(value) if kind == KeyKind::Login => logins.push((path, value, origin)),
             Ok(value) => document.set(&path, value, origin),
             Err(expected) => {
-                // Without its list, the API would admit more.
+                // An allowlist that cannot be read is kept as text, because without one the API would admit more.
                 if path == "restapi.allowlist" {
                     document.set(&path, text.as_str().into(), origin.clone());
                 }

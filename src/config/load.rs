@@ -23,6 +23,7 @@ use std::path::{Path, PathBuf};
 const RESERVED_NAME: &str = "__patroni_strict_sync_replica_placeholder__";
 
 /// The keys that commands read or change in the node's file alone.
+/// `NAME.local.yml` is never written, so a value there would hide each later change, such as a new password.
 const MANAGED_KEYS: [&str; 15] = [
     "scope",
     "name",

@@ -37,8 +37,8 @@ pub struct Postgresql {
     /// only), and then all other ones. They do not contain `listen_addresses`, `port` and `cluster_name`, which follow
     /// from [`super::PostgresqlLocal`] and the scope, nor recovery parameters, which are in `recovery_conf`.
     ///
-    /// `wal_keep_size` is always here under this name; before PostgreSQL 13 the writer converts it
-    /// to `wal_keep_segments` (16 MB each). `wal_level` is spelled `replica`, not `hot_standby`.
+    /// `wal_keep_size` is always here under this name, also if `wal_keep_segments` (16 MB each) is configured.
+    /// `wal_level` is spelled `replica`, not `hot_standby`.
     pub parameters: Parameters,
     /// The lines of `pg_hba.conf`. Empty: hathi does not write that file.
     pub pg_hba: Vec<String>,

@@ -253,7 +253,6 @@ fn odd_shapes_are_warnings() {
     }
 }
 
-/// How these forms are read.
 #[test]
 fn odd_shapes_mean_what_they_mean_to_patroni() {
     let login = |username: &str| json!({"username": username, "password": "geheim"});

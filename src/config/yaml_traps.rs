@@ -44,7 +44,7 @@ fn collect(file: &str, path: &str, node: &YamlNode, warnings: &mut Vec<ConfigIss
 
 #[cfg(test)]
 mod tests {
-    /// A key that replaces a merged one is meant to.
+    /// A key that replaces one from `<<` is intended, and gets no warning.
     #[test]
     fn a_repeated_key_is_named() {
         let root =

@@ -189,7 +189,8 @@ pub fn find(data_dir: &Path) -> Option<ProcessId> {
     let own = std::process::id().cast_signed();
     let is_ours = id.pid != own
         && works_in(id.pid, data_dir).unwrap_or_else(|| {
-            // Another user's process: only the start time can decide.
+            // Another user's process: only the start time can decide. Both times are rounded, and the postmaster
+            // notes its own a moment after the kernel does.
             start_epoch_seconds(id).is_some_and(|started| started.abs_diff(file.started) <= 3)
         });
     is_ours.then_some(id)

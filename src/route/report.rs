@@ -138,7 +138,7 @@ mod tests {
     }
 
     proptest! {
-        /// None panics.
+        /// No answer causes a panic.
         #[test]
         fn any_answer_can_be_read(
             own in r#"(\{"name": ("a"|7|null), "scope": ("s"|\[\])\}|7|null)"#,

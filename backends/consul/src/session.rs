@@ -87,6 +87,7 @@ impl Sessions {
                 return Ok(id);
             }
             let (ttl, ms) = self.ttls();
+            // With Consul's default delay, no successor could take the lock for 15 s after the end of a session.
             let body = json!({
                 "name": self.name, "checks": agents.config().checks,
                 "lockdelay": "0.001s", "behavior": "delete", "ttl": seconds(ms),

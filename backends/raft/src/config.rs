@@ -54,7 +54,7 @@ const ELECTIONS_PER_TTL: u64 = 5;
 impl RaftConfig {
     /// A member with the default timing: a heartbeat every 2.2 seconds. A silent leader is replaced after 3.5
     /// to 4.7 seconds, a dead one (its connections break) within 2.7 seconds. The timing determines what an
-    /// idle agent costs: see the README. A short ttl shortens all these times.
+    /// idle agent costs: see docs/speed.md. A short ttl shortens all these times.
     pub fn new(self_addr: impl Into<String>, data_dir: impl Into<PathBuf>) -> Self {
         Self {
             name: String::new(),

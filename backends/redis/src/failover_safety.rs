@@ -8,6 +8,8 @@
 //!
 //! With replicas, being the writable server means that enough replicas follow it. As long as they do, they
 //! follow no other server, and no other server's writes count.
+//!
+//! Redlock over independent servers is no alternative: it covers only the lock, and the other records need one server.
 
 use hathi_dcs::{Millis, boottime};
 use parking_lot::Mutex;
@@ -26,6 +28,7 @@ pub(crate) struct ServerInfo {
     pub promoted: bool,
     pub writable: bool,
     /// The eviction policy, if the server deletes keys when its memory is full.
+    /// It could then delete the lock before the lease has ended.
     pub evicts: Option<String>,
 }
 

@@ -225,6 +225,7 @@ fn edit(text: &str, listen: &Listen, address: Option<IpAddr>) -> anyhow::Result<
 }
 
 /// True if the agent certainly gets in through `localhost`, as it does with the files of `hathi init`.
+/// `verify-full` would look for that name in the certificate.
 fn admits_localhost(postgresql: &Value) -> bool {
     let verifies_name = |user: &str| postgresql["authentication"][user]["sslmode"] == "verify-full";
     postgresql["pg_hba_members"].to_string().contains("{address}")

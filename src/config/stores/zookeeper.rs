@@ -21,7 +21,8 @@ pub(super) fn zookeeper(section: &Reader<'_>) -> Option<ZooKeeperSection> {
     let hosts = super::addresses(&listed, Some(DEFAULT_PORT));
     let auth_data = section.get("auth_data");
     if auth_data.get("sasl").is_present() {
-        // The server would not know the scheme `sasl` and would close the connection.
+        // The server would not know the scheme `sasl` and would close the connection. SASL itself is left out, because
+        // DIGEST-MD5 is historic (RFC 6331), and Kerberos needs a C library.
         auth_data.get("sasl").fail(
             "SASL is not supported; use a digest (auth_data: {digest: \"user:password\"}) or a client's \
              certificate (use_ssl, cert, key)",

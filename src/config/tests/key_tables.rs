@@ -577,7 +577,6 @@ fn keys_of_the_dynamic_document() {
         ("primary_race_backoff: 3", |it| shown(it.cluster.primary_race_backoff), "0", "3"),
         ("primary_restart_limit: 2", |it| shown(it.cluster.primary_restart_limit), "0", "2"),
         ("primary_disk_timeout: 9", |it| shown(it.primary_disk_timeout_ms), "0", "9000"),
-        // Seconds with fractions, ten at most.
         ("fast_failover: on", |it| it.cluster.fast_failover.as_str().to_owned(), "off", "on"),
         ("fast_failover: true", |it| it.cluster.fast_failover.as_str().to_owned(), "off", "on"),
         (
@@ -618,6 +617,7 @@ fn keys_of_the_dynamic_document() {
         ),
         ("catch_up_timeout: 2min", |it| shown(it.cluster.catch_up_timeout_ms), "45000", "120000"),
         ("catch_up_timeout: 0", |it| shown(it.cluster.catch_up_timeout_ms), "45000", "0"),
+        // Seconds with fractions, ten at most.
         ("router_pause_timeout: 2", |it| shown(it.cluster.router_pause_timeout_ms), "0", "2000"),
         ("router_pause_timeout: 0.25", |it| shown(it.cluster.router_pause_timeout_ms), "0", "250"),
         (

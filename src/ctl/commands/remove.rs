@@ -40,7 +40,7 @@ pub async fn run(context: &Context<'_>, arguments: &RemoveArguments) -> Result<O
     let cluster = context.connect(name).await?;
     let view = cluster.load_view().await?;
     cluster_table::print(console, &cluster.with_view(&view), arguments.format);
-    // The pause is among the records.
+    // The pause goes with the records, and another member could then become a second primary.
     preflight::check_no_unmanaged_primary(context, &view, "").await?;
     let label = cluster.label();
     if arguments.force {

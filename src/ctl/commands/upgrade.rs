@@ -177,6 +177,7 @@ fn obstacles(upgrade: &Upgrade, view: &ClusterView, cluster: &str) -> Vec<String
         match upgrade.checks.get(name) {
             Some(check) if check.is_complete() => {
                 obstacles.extend(check.obstacles.iter().map(|why| format!("{name}: {why}")));
+                // A standby keeps its own tables, but gets the leader's control file, which turns checksums on or off.
                 if check.obstacles.is_empty()
                     && of_leader.is_some_and(|it| it.obstacles.is_empty() && it.has_checksums != check.has_checksums)
                 {
@@ -349,7 +350,7 @@ async fn finish(driver: &Driver<'_>, last: &Upgrade) -> Result<Outcome, CtlError
         ));
     }
     last.warning_lines().into_iter().for_each(|line| driver.console.print_line(line));
-    // Before the way back is given up.
+    // The member that was held back is the only way back. It is given up only if all others stream.
     let mut others = driver.cluster.load_view().await?;
     others.members.retain(|it| Some(&it.name) != last.request.held_back.as_ref());
     if let Some(problem) = last.request.held_back.as_ref().and_then(|_| first_problem(&others)) {

@@ -53,7 +53,7 @@ fn check_member(view: &ClusterView, member: &MemberReport) -> Vec<Finding> {
             return vec![Finding::error(Check::Member, name, what, advice)];
         }
     };
-    // `replication` and `backup` report those of the cluster.
+    // The problems of the whole cluster are left to the checks `replication` and `backup`, which name each once.
     let problems =
         status.problems.iter().filter(|problem| !ProblemKind::is_of_cluster(&problem.kind));
     let mut findings: Vec<Finding> = problems

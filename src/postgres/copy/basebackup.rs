@@ -34,6 +34,7 @@ pub(crate) fn basebackup_command(settings: &PostgresSettings, source: &Conninfo)
     command.arg("--no-password").envs(source.environment());
     command.envs(settings.kerberos_service());
     if settings.replication.password.is_some() {
+        // libpq would prefer the variable to the passfile.
         command.env("PGPASSFILE", &settings.pgpass).env_remove("PGPASSWORD");
     }
     command

@@ -375,7 +375,7 @@ impl Cloner {
             self.copy_target.clear_data_dir(settings).await?;
             self.clear_wal_directory(settings, address).await?;
             let slot = prepare_copy_slot(&self.server, settings, address, held_wal).await;
-            // A reader moves the slot.
+            // A reader moves the slot, and old data that could still stream would lose their WAL.
             let slot = slot.filter(|_| held_wal == HeldWal::Release);
             let mut command = basebackup_command(settings, &info);
             command.args(basebackup_target(settings)).args(&words).args(slot);

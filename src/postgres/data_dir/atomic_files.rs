@@ -120,7 +120,8 @@ pub fn linked_directories(data_dir: &Path) -> Vec<(PathBuf, PathBuf)> {
         .collect()
 }
 
-/// Removes a data directory and all directories linked from it. A mount point is emptied.
+/// Removes a data directory and all directories linked from it. A mount point is emptied. If the data directory is a
+/// link, only the link is removed, as under Patroni.
 pub fn remove_tree(data_dir: &Path) -> io::Result<()> {
     let meta = match std::fs::symlink_metadata(data_dir) {
         Err(why) if why.kind() == io::ErrorKind::NotFound => return Ok(()),

@@ -81,7 +81,6 @@ fn write(data_dir: &Path) -> std::io::Result<()> {
 mod tests {
     use super::*;
     /// A named pipe without a reader simulates the disk that does not answer.
-    /// the duration is reported. A named pipe without a reader simulates the disk.
     #[test]
     fn a_write_without_an_end_is_noticed() {
         let folder = tempfile::tempdir().unwrap();

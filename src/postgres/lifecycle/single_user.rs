@@ -49,6 +49,7 @@ impl SingleUserMode {
         if let Some(rewind) = rewind {
             self.data_dir.mark_rewind(rewind).await?;
         }
+        // The checkpoint would recycle the segments that are marked as archived.
         let status = settings.data_dir.join("pg_wal/archive_status");
         try_blocking(OPERATION, move || empty_directory(&status)).await?;
         let command = self.single_user_command(&settings).await?;
@@ -102,6 +103,7 @@ impl SingleUserMode {
                 command.args(["-c", &option]);
             }
         }
+        // The checkpoint then recycles no segment, because none counts as archived. pg_rewind may need that WAL.
         command.args(["-c", "archive_mode=on", "-c", "archive_command=false"]);
         command.args(["-c", "default_transaction_read_only=off", "template1"]);
         command.envs(dead_postmaster_variable(settings));

@@ -40,6 +40,8 @@ pub struct PasswordChanger {
 impl PasswordChanger {
     /// Asks the local server which passwords it has stored, and uses those first from now on. Changes nothing if the
     /// server does not answer.
+    ///
+    /// The open connection is used, so that the server refuses at most one login after a change.
     pub async fn check_passwords(&self, by: Deadline) {
         // The cycles need this connection, too.
         let by = by.earlier(Deadline::in_ms(QUERY_LIMIT_MS));

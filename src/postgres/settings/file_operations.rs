@@ -342,7 +342,7 @@ mod tests {
         assert!(given_recovery("work_mem = '3MB'\n", auto_conf).is_empty(), "nothing is rewritten");
     }
 
-    /// INV-19.
+    /// A standby that lacked its signal file would start as a primary, without a lease. (INV-19)
     #[test]
     fn signal_files_say_what_the_server_is_to_be() {
         let dir = tempfile::tempdir().unwrap();

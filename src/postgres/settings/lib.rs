@@ -129,6 +129,9 @@ impl PostgresSettings {
 
     /// Returns the slots that the agent copies even if they are failover slots: the declared ones, unless PostgreSQL is
     /// configured to do that.
+    ///
+    /// The agent never turns that parameter on. PostgreSQL's copy is of no use until the consumer has moved on, so a
+    /// consumer that is away for two changes of the leader would lose its place.
     pub fn copied_slots(&self) -> &[String] {
         let value = self.parameters.get("sync_replication_slots").map(|text| text.as_str().into());
         let synchronizes = value.as_ref().and_then(hathi_model::numbers::boolean) == Some(true);

@@ -68,6 +68,7 @@ pub fn recovery_parameters(
                 }
                 values.insert("primary_conninfo".into(), info.to_text(major));
                 let slot = match remote {
+                    // No agent of this cluster creates a slot on the remote primary, so there is no default.
                     Some(remote) => remote.primary_slot_name.clone(),
                     None if upstream.as_ref().is_some_and(|it| it.lacks_slot) => None,
                     None => Some(settings.name.to_string()),
@@ -190,6 +191,7 @@ pub fn access_file(
 }
 
 /// Returns postgresql.auto.conf without its recovery parameters; `None` if it has none.
+/// They would override the agent's own, and could keep a standby at a former upstream.
 pub fn cleaned_auto_conf(text: &[u8]) -> Option<Vec<u8>> {
     let lines = text.split_inclusive(|byte| *byte == b'\n');
     let remaining = lines.filter(|line| !is_recovery(&included_files::name(line)));

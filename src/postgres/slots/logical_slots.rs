@@ -148,7 +148,8 @@ impl SlotManager {
         let Some(to) = wanted.position else {
             let plugin = literal(&wanted.plugin);
             let has_failover = !session.rows(HAS_FAILOVER_QUERY, by).await.map_err(why)?.is_empty();
-            // Only the consumer of such a slot waits for the standbys.
+            // Only the consumer of such a slot waits for the standbys. An existing slot keeps its option, because a
+            // change would have to disconnect its consumer.
             let failover = if wanted.failover && has_failover { ", failover => true" } else { "" };
             let sql =
                 format!("SELECT pg_create_logical_replication_slot({slot}, {plugin}{failover})");

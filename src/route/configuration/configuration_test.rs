@@ -120,7 +120,7 @@ fn pgbouncer_starts_with_its_configuration() {
     }
 }
 
-/// It becomes no line of its own.
+/// Text from a member becomes no line of its own in a configuration.
 #[test]
 fn only_addresses_are_taken_over() {
     let body = |scope: &str, host: &str| {

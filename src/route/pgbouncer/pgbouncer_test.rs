@@ -464,7 +464,7 @@ async fn a_restarted_pgbouncer_has_the_right_server() {
     .unwrap();
 }
 
-/// PgBouncer 1.18 says nothing.
+/// PgBouncer 1.18 reports success for such a `RELOAD`.
 #[tokio::test]
 #[ignore = "needs PgBouncer; scripts/test runs it"]
 async fn a_file_that_is_not_loaded_is_told() {

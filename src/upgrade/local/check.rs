@@ -257,6 +257,7 @@ fn server_checks(upgrade: &Upgrade, from: u32, settings: &PostgresSettings) -> [
             format!("SELECT format('no consumer reads the logical slot %s: start it, or drop the slot', slot_name) {slots} AND NOT active"),
         ),
         (
+            // The new cluster has another system identifier, and its WAL files repeat the names of the old ones.
             is_leader && request.archive_hook.is_none() && settings.repository.is_none(),
             "SELECT 'the new version needs a new place in the archive: give --archive-hook with the command that makes it, \
              or with `true` if archive_command does so itself' WHERE current_setting('archive_mode') <> 'off'"

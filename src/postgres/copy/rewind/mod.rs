@@ -155,6 +155,7 @@ impl Rewinder {
             read => read?,
         };
         let outside = settings.config_dir != settings.data_dir;
+        // Before PostgreSQL 15, pg_rewind lacks `--config-file`, and finds the command only in the data directory.
         let by_itself = !restore.is_empty() && (major >= 15 || !outside);
         // pg_rewind itself disables the other timeouts. Its session is idle while it writes. If the session
         // ends early, only a full copy repairs the directory. Only a superuser may switch off event
@@ -200,6 +201,7 @@ impl Rewinder {
                 .envs(settings.kerberos_service())
                 .envs(dead_postmaster_variable(settings));
             if settings.rewind_login().password.is_some() {
+                // libpq would prefer the variable to the passfile.
                 command.env("PGPASSFILE", passfile).env_remove("PGPASSWORD");
             }
             let before = *is_half_written;

@@ -166,6 +166,7 @@ impl Observer {
                     if why.code() == Some("28000") {
                         self.config_files.remove_stale_lockout();
                     }
+                    // The old passwords do not serve this member, so the leader need not keep them for it.
                     if why.is_wrong_password() {
                         self.server
                             .active_settings

@@ -207,7 +207,8 @@ pub fn parse(
         replication,
     };
     if is_primary {
-        slots.retain(|slot| slot.name != CONFLICT_SLOT); // PostgreSQL's own.
+        // PostgreSQL manages this slot itself, so it must not count as an unknown one.
+        slots.retain(|slot| slot.name != CONFLICT_SLOT);
     }
     let loaded = owned("loaded");
     let pending = match (json("pending"), known) {

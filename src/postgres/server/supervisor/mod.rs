@@ -119,6 +119,7 @@ impl Supervisor {
             postmaster
         };
         (self.hooks.on_postmaster)(Some(id));
+        // An earlier agent or postmaster may have ended before all moved files were deleted.
         spare_wal::delete_later(&self.server.settings().data_dir, postmaster.clone());
         let supervisor = self.clone();
         let watched = postmaster.clone();
