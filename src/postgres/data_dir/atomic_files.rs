@@ -121,7 +121,7 @@ pub fn linked_directories(data_dir: &Path) -> Vec<(PathBuf, PathBuf)> {
 }
 
 /// Removes a data directory and all directories linked from it. A mount point is emptied. If the data directory is a
-/// link, only the link is removed, as under Patroni.
+/// link to a directory with files, only the link is removed, as under Patroni.
 pub fn remove_tree(data_dir: &Path) -> io::Result<()> {
     let meta = match std::fs::symlink_metadata(data_dir) {
         Err(why) if why.kind() == io::ErrorKind::NotFound => return Ok(()),
@@ -129,6 +129,10 @@ pub fn remove_tree(data_dir: &Path) -> io::Result<()> {
         Ok(meta) => meta,
     };
     if !meta.is_dir() {
+        // Without its link to an empty volume, the first copy would fill the disk of the parent directory.
+        if std::fs::read_dir(data_dir).is_ok_and(|mut entries| entries.next().is_none()) {
+            return Ok(());
+        }
         return std::fs::remove_file(data_dir);
     }
     for (_, target) in linked_directories(data_dir) {
@@ -246,6 +250,19 @@ mod tests {
             set_mode(dir.path(), 0o700);
         };
         std::thread::spawn(as_ordinary_user).join().unwrap();
+    }
+
+    #[test]
+    fn a_link_to_an_empty_directory_stays() {
+        let dir = tempfile::tempdir().unwrap();
+        let (data, volume) = (dir.path().join("data"), dir.path().join("volume"));
+        std::fs::create_dir(&volume).unwrap();
+        std::os::unix::fs::symlink(&volume, &data).unwrap();
+        remove_tree(&data).unwrap();
+        assert!(data.is_symlink());
+        std::fs::write(volume.join("f"), "x").unwrap();
+        remove_tree(&data).unwrap();
+        assert!(!data.is_symlink() && volume.join("f").exists());
     }
 
     #[test]
