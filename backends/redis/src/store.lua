@@ -100,6 +100,8 @@ elseif op == 'lock' then
     if tonumber(sent) >= tonumber(redis.call('HGET', key, 's') or 0) then
       redis.call('HSET', key, 's', sent)
       redis.call('PEXPIRE', key, ttl)
+    elseif ttl > redis.call('PTTL', key) then
+      redis.call('PEXPIRE', key, ttl)
     end
     return { 1, tonumber(e.r) }
   end

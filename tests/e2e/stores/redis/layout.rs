@@ -32,11 +32,13 @@ async fn a_late_renewal_does_not_shorten_the_lock() {
     // The next request then looks an hour older than that renewal.
     let mut later = redis::cmd("HINCRBY");
     later.arg(key).arg("s").arg(3_600_000).exec_async(&mut beside).await.expect("a healthy Redis");
-    a.set_timing(TIMING);
-    a.renew_leader(soon()).await.expect("my own lock");
-    let left: u64 =
-        redis::cmd("TTL").arg(key).query_async(&mut beside).await.expect("a healthy Redis");
-    assert!(left > 5_000, "{left}");
+    for (ttl, least) in [(TIMING.ttl, 5_000), (9_000, 8_000)] {
+        a.set_timing(Timing { ttl, ..TIMING });
+        a.renew_leader(soon()).await.expect("my own lock");
+        let left: u64 =
+            redis::cmd("TTL").arg(key).query_async(&mut beside).await.expect("a healthy Redis");
+        assert!(left > least, "{left}");
+    }
 }
 
 /// All keys are in one slot, and each record is a hash with its value and revision. Keys with a lease
