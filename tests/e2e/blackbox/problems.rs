@@ -261,8 +261,9 @@ async fn archive_server_and_permissions_fail_in_turn() {
     set_mode(&data, 0o700);
     shows(&cluster, 0, "SHOW work_mem", "5MB").await;
 
-    // postgresql.conf is written, and the next file is not.
+    // postgresql.conf is written, and the next file is not: a directory can be neither replaced nor moved onto a file.
     let hba = data.join("pg_hba.conf");
+    fs::write(data.join("pg_hba.conf.orig"), "").expect("a file");
     fs::rename(&hba, node.dir.join("hba"))
         .and_then(|()| fs::create_dir(&hba))
         .expect("an obstacle");
