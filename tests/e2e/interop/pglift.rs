@@ -92,11 +92,14 @@ async fn a_cluster_is_created_changed_restarted_and_dropped() {
     let (standby, _) = pglift.create("two");
     let is_hathi = rest::get(api, "/decisions").await.expect("an answer").status == 200;
     assert!(is_hathi);
-    let shown: Value =
-        serde_json::from_str(&pglift.run("instance get one -o json")).expect("a document");
-    let members = shown["patroni"]["cluster_members"].as_array().expect("the members");
-    let roles: Vec<_> = members.iter().map(|member| &member["role"]).collect();
-    assert_eq!(roles, ["leader", "replica"], "{shown}");
+    let is_synchronous = || async {
+        let shown: Value =
+            serde_json::from_str(&pglift.run("instance get one -o json")).expect("a document");
+        let members = shown["patroni"]["cluster_members"].as_array().expect("the members");
+        let roles: Vec<_> = members.iter().map(|member| &member["role"]).collect();
+        if roles == ["leader", "quorum_standby"] { Ok(()) } else { Err(shown.to_string()) }
+    };
+    wait::until("both roles", is_synchronous).await.unwrap_or_else(|why| panic!("{why}"));
 
     pglift.run("pgconf -i one set work_mem=9MB shared_buffers=20MB");
     wait_for_value(primary, "SHOW work_mem", "9MB").await;
