@@ -270,6 +270,7 @@ async fn archive_server_and_permissions_fail_in_turn() {
     configure(&cluster, json!({"parameters": {"work_mem": "8MB"}})).await;
     reports(&cluster, 0, "configuration", "pg_hba.conf").await;
     fs::remove_dir(&hba).and_then(|()| fs::rename(node.dir.join("hba"), &hba)).expect("the file");
+    fs::remove_file(data.join("pg_hba.conf.orig")).expect("the file");
     shows(&cluster, 0, "SHOW work_mem", "8MB").await;
 
     let postmaster = cluster.nodes[1].postmaster().expect("a postmaster");

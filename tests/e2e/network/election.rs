@@ -1,6 +1,6 @@
 //! A synchronous cluster elects a leader whenever its living members can show that one of them has every commit.
 
-use super::network_test::{NetworkTest, TTL};
+use super::network_test::{NetworkTest, TTL, not_strict};
 use super::{ETCD, on_machines};
 use hathi_test_support::fast_failover::metric;
 use hathi_test_support::network::{PG_PORT, Traffic, pair};
@@ -145,7 +145,7 @@ fn a_dead_synchronous_standby_is_replaced() {
 #[test]
 fn commits_do_not_wait_for_the_backlog_of_the_other_standby() {
     on_machines(3, |network| async move {
-        let mut test = NetworkTest::start(network, json!({})).await;
+        let mut test = NetworkTest::start(network, not_strict()).await;
         let (old, new, held) = (test.primary, test.replica(), test.other_replica());
         let bulk = "CREATE TABLE bulk AS SELECT generate_series(1, 100000)";
         for (node, statement) in [(held, "SELECT pg_wal_replay_pause()"), (old, bulk)] {
@@ -208,7 +208,7 @@ fn the_primary_stops_together_with_its_synchronous_standby() {
 #[test]
 fn the_primary_stops_together_with_one_of_two_voters() {
     on_machines(3, |network| async move {
-        scale_down(NetworkTest::start_on(network, ETCD, json!({})).await, 2, 1).await;
+        scale_down(NetworkTest::start_on(network, ETCD, not_strict()).await, 2, 1).await;
     });
 }
 

@@ -1,6 +1,6 @@
 //! A member is one agent with one data directory: namesakes, a second container, a late mount, and files that go back.
 
-use super::network_test::NetworkTest;
+use super::network_test::{NetworkTest, not_strict};
 use super::{ETCD, on_machines};
 use hathi_test_support::network::{Traffic, pair};
 use hathi_test_support::{Cluster, osuser, sql};
@@ -26,7 +26,7 @@ fn run(command: &mut Command) {
 #[test]
 fn a_namesake_of_the_primary_stays_out() {
     on_machines(3, |network| async move {
-        let mut test = NetworkTest::start_on(network, ETCD, json!({})).await;
+        let mut test = NetworkTest::start_on(network, ETCD, not_strict()).await;
         let (old, twin, third) = (test.primary, test.replica(), test.other_replica());
         let [name, own_name] = [old, twin].map(|i| test.cluster.nodes[i].name.clone());
         test.cluster.stop_agent(twin).await;

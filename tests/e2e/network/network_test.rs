@@ -12,6 +12,11 @@ pub const TTL: Duration = Duration::from_secs(yaml::INIT_TTL as u64);
 /// Duration of a fault that outlasts the lease.
 pub const PAST_THE_LEASE: Duration = Duration::from_secs(yaml::INIT_TTL as u64 + 6);
 
+/// Settings for a test in which the successor has no standby. By default three members are strict, and it would wait.
+pub fn not_strict() -> serde_json::Value {
+    serde_json::json!({"synchronous_mode_strict": false})
+}
+
 pub struct NetworkTest {
     pub network: Arc<Network>,
     pub cluster: Cluster,

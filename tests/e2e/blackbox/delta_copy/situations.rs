@@ -93,8 +93,7 @@ async fn a_standby_returns(major: u32) {
 
 /// A member that was copied later serves a delta copy, also after pg_rewind, without checksums and across timelines.
 async fn the_leader_changes(major: u32) {
-    let checksums = if major >= 18 { "no-data-checksums" } else { "no-instructions" };
-    let local = json!({"bootstrap": {"initdb": [{"wal-segsize": "1"}, checksums]}});
+    let local = json!({"bootstrap": {"initdb": [{"wal-segsize": "1"}, "no-data-checksums"]}});
     let it = DeltaCluster::prepare(major, 3, local).await;
     let mut it = it.start().await;
     it.leave(2).await;
