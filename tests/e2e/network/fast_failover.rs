@@ -248,7 +248,10 @@ async fn replace_cut_primary(test: &NetworkTest) -> usize {
 #[test]
 fn a_cut_primary_and_a_paused_replay() {
     on_machines(3, |network| async move {
-        let test = NetworkTest::start_on(network, Store::Raft, yaml::timing(yaml::INIT_TTL)).await;
+        let mut changes = yaml::timing(yaml::INIT_TTL);
+        // The paused standby cannot reach the successor's timeline, so a strict successor would wait for it.
+        changes["synchronous_mode_strict"] = json!(false);
+        let test = NetworkTest::start_on(network, Store::Raft, changes).await;
         let held = test.replica();
         execute(&test, held, "SELECT pg_wal_replay_pause()").await;
         let replay = "SELECT wait_event FROM pg_stat_activity WHERE backend_type = 'startup'";
