@@ -89,13 +89,7 @@ impl Bootstrapper {
                 }
                 recovered
             }
-            RestoreWork::Undo { id } => {
-                let undo = move |data_dir: &Path| {
-                    old_data::put_back(data_dir, &id)?;
-                    old_data::mark_begun(data_dir, None)
-                };
-                self.data_dir.change(OPERATION, undo).await
-            }
+            RestoreWork::Undo { id } => self.undo_restore(id).await,
             RestoreWork::Finish => {
                 self.prepare_archive().await;
                 self.data_dir.change(OPERATION, |dir| old_data::mark_begun(dir, None)).await
@@ -112,6 +106,13 @@ impl Bootstrapper {
         self.server.set_state(State::Stopped);
         self.server.set_role(self.data_dir.change(OPERATION, |dir| Ok(role_on_disk(dir))).await?);
         result
+    }
+
+    async fn undo_restore(&self, id: String) -> Result<(), PgError> {
+        self.data_dir.change(OPERATION, move |dir: &Path| old_data::put_back(dir, &id)).await?;
+        // The old data have the user's own files, so the saved ones would only grow stale.
+        self.copy_target.forget_own_files().await?;
+        self.data_dir.change(OPERATION, |dir| old_data::mark_begun(dir, None)).await
     }
 
     async fn choose_method(
