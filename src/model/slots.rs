@@ -79,6 +79,8 @@ pub struct SlotPlan {
     pub physical: BTreeMap<String, Option<Lsn>>,
     /// Created on a primary if they are missing; advanced on a standby.
     pub logical: BTreeMap<String, WantedLogicalSlot>,
+    /// Logical slots of a primary that get the option `failover`.
+    pub to_convert: Vec<String>,
     /// Idle physical slots that stop keeping dead rows. Their positions stay.
     pub releases: BTreeMap<String, RowRelease>,
     /// Dropped, unless a client reads from them.
@@ -127,6 +129,7 @@ impl SlotPlan {
     pub fn is_empty(&self) -> bool {
         self.physical.is_empty()
             && self.logical.is_empty()
+            && self.to_convert.is_empty()
             && self.releases.is_empty()
             && self.unwanted.is_empty()
             && self.unsynced.is_none()

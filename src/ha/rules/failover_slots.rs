@@ -95,6 +95,11 @@ fn has_failover_slot(pg: &Observation) -> bool {
         || has_copied_one && !is_mutated(Mutation::CopiedSlotsDoNotWait)
 }
 
+/// False beside Patroni, which neither publishes nor copies a failover slot.
+pub fn are_supported_by_members(view: &ClusterView) -> bool {
+    view.members.iter().all(|it| it.data.agent.is_some())
+}
+
 /// True if this server has the slot, and PostgreSQL has not invalidated it.
 pub fn is_usable(pg: &Observation, slot: &str) -> bool {
     pg.slots.iter().any(|existing| existing.name == slot && !existing.lost)

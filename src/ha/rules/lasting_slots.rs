@@ -4,8 +4,8 @@
 //! The slot stays its owner's: no agent creates or drops it on the leader. The entry names the timeline on which the leader
 //! has found the slot. PostgreSQL loses no slot within a timeline, so there its absence means that the owner has dropped it.
 
-use crate::rules::slot_loss;
 use crate::rules::slots::is_ignored;
+use crate::rules::{failover_slots, slot_loss};
 use hathi_dcs::{ClusterView, Millis, Timeline, is_truthy};
 use hathi_model::cluster_settings::ClusterSettings;
 use hathi_model::ha_settings::HaSettings;
@@ -68,6 +68,42 @@ pub fn without_entry<'a>(
             && !(is_members(view, name) || *name == settings.me.slot_name())
     };
     pg.slots.iter().chain(&pg.replication.failover.uncopied).filter(is_of_consumer).collect()
+}
+
+/// Returns the consumers' logical slots that get the option `failover` on this primary. Without it, a consumer may read
+/// WAL that a failover loses, and then skip rows. A slot gets it before it has lasted, so that its copies have it too.
+pub fn to_convert(
+    settings: &HaSettings,
+    view: &ClusterView,
+    pg: &Observation,
+    origins: &SlotOrigins,
+) -> Vec<String> {
+    let has_option = pg.details.as_ref().is_some_and(|it| it.server_version >= 170_000);
+    if !has_option
+        || settings.pause
+        || !matches!(pg.server, ServerStatus::Primary { .. })
+        || view.leader_name() != Some(&settings.me)
+        || !failover_slots::are_supported_by_members(view)
+    {
+        return Vec::new();
+    }
+    let new = without_entry(settings, view, pg, origins);
+    let is_wanted = |slot: &Slot| match settings.slots.get(&slot.name) {
+        Some(PermanentSlot {
+            kind: PermanentSlotKind::Logical { failover, .. }, found_on, ..
+        }) => *failover && found_on.is_some(),
+        Some(_) | None => new.contains(&slot),
+    };
+    let lacks_option = |slot: &Slot| {
+        slot.logical.is_some()
+            && slot.position().is_some()
+            && !(slot.lost || slot.waits_for_standbys)
+    };
+    pg.slots
+        .iter()
+        .filter(|it| lacks_option(it) && is_wanted(it))
+        .map(|it| it.name.clone())
+        .collect()
 }
 
 /// True if the entry is one of the leader's, and this primary has had the slot and has it no more.

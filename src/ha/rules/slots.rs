@@ -5,7 +5,9 @@
 //! that, and [`status`] what the leader publishes about it.
 
 use crate::rules::repeat_backoff::RepeatBackoff;
-use crate::rules::{cascade, failover_slots, retained_rows, slot_loss, unknown_slots};
+use crate::rules::{
+    cascade, failover_slots, lasting_slots, retained_rows, slot_loss, unknown_slots,
+};
 use hathi_dcs::{ClusterView, Lsn, Member, MemberName, Millis, Status};
 use hathi_model::archive::limit_slot_position;
 use hathi_model::decision::Reason;
@@ -107,6 +109,7 @@ pub fn is_plan_done(plan: &SlotPlan, pg: &Observation) -> bool {
     });
     physical_done
         && logical_done
+        && plan.to_convert.is_empty()
         && plan.releases.is_empty()
         && plan.unwanted.iter().all(|name| slot(name).is_none_or(|slot| slot.active))
         && !plan.unwanted.iter().any(|name| plan.outdated.contains(name))
@@ -220,6 +223,7 @@ pub fn plan(
         record_inherited_positions(settings, view, pg, &mut state.inherited_positions);
         plan_member_slots(settings, view, &state.last_wanted, now, &mut plan);
         declared = plan_permanent_slots(settings, view, pg, state.resume_origins(pg), &mut plan);
+        plan.slots.to_convert = lasting_slots::to_convert(settings, view, pg, state.origins());
         delay_repeated_copies(state, now, &mut plan);
         delay_partial_copy(settings, state, now, &mut plan);
     } else if view.leader_name() == Some(&settings.me)
@@ -510,8 +514,7 @@ fn plan_permanent_slots(
                 let wanted = |position| WantedLogicalSlot {
                     database: database.clone(),
                     plugin: plugin.clone(),
-                    // Patroni neither publishes nor copies a failover slot.
-                    failover: *failover && view.members.iter().all(|it| it.data.agent.is_some()),
+                    failover: *failover && failover_slots::are_supported_by_members(view),
                     position,
                 };
                 match (standby, published) {

@@ -5,7 +5,7 @@ use crate::rules::slot_loss;
 use crate::tests::effect::*;
 use crate::tests::harness::{Scenario, TestWorld, standby};
 use crate::tests::slots::{logical, physical, with_slots};
-use hathi_dcs::{Stored, Timeline, Version};
+use hathi_dcs::{AgentId, Stored, Timeline, Version};
 use hathi_model::cluster_settings::ClusterSettings;
 use hathi_model::observation::ServerStatus;
 use hathi_model::slot_conditions::SlotCondition;
@@ -74,6 +74,47 @@ fn some_slots_get_no_entry() {
     ];
     for change in changes {
         assert_eq!(entries_after(&leader_on(1, &json!({}), both()).set(change)), json!({}));
+    }
+}
+
+#[test]
+fn a_consumers_slot_gets_the_option_failover_from_17_on() {
+    let converted = |entries: &Value, slot: Slot, change: fn(&mut TestWorld)| {
+        let scene = leader_on(1, entries, vec![slot, physical("barman", 900)]).set(|script| {
+            script.pg.details.get_or_insert_default().server_version = 170_002;
+            for member in &mut script.view.members {
+                member.data.agent = Some(AgentId { volume: "v".into(), mount: "m".into() });
+            }
+        });
+        let scene = scene.set(change);
+        let ((settings, pg), view) = (scene.facts(), scene.view());
+        lasting_slots::to_convert(&settings, &view, &pg, &Default::default())
+    };
+    let entry = |key: &str, value: Value| {
+        let mut entries = found(1);
+        entries["cdc"][key] = value;
+        entries
+    };
+    let cdc = || logical("cdc", 900);
+    assert_eq!(converted(&json!({}), cdc(), |_| ()), ["cdc"]);
+    assert_eq!(converted(&found(1), cdc(), |_| ()), ["cdc"]);
+    for (entries, slot) in [
+        (entry("failover", false.into()), cdc()),
+        (entry("found_on_timeline", Value::Null), cdc()),
+        (found(1), Slot { waits_for_standbys: true, ..cdc() }),
+        (found(1), Slot { lost: true, ..cdc() }),
+        (json!({}), logical("pg_16390_sync_16385_7301234567890123456", 900)),
+    ] {
+        assert_eq!(converted(&entries, slot, |_| ()), [""; 0], "{entries}");
+    }
+    let changes: [fn(&mut TestWorld); 4] = [
+        |script| script.pg.details.get_or_insert_default().server_version = 160_009,
+        |script| script.settings.pause = true,
+        |script| script.settings.unknown_slots_ttl = Some(600),
+        |script| script.view.members[1].data.agent = None,
+    ];
+    for change in changes {
+        assert_eq!(converted(&json!({}), cdc(), change), [""; 0]);
     }
 }
 

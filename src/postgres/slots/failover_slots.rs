@@ -14,6 +14,7 @@ use hathi_model::upstream::Upstream;
 use hathi_pgclient::session::{Session, SqlError, literal};
 use hathi_postgres_server::sql::monitoring::{is_left_to_postgresql, lost};
 use hathi_postgres_server::sql::remote::{connect_to_member, literal_list};
+use hathi_postgres_server::sql::replication_protocol::ReplicationConnection;
 use tokio_postgres::SimpleQueryRow;
 
 const OPERATION: &str = "failover slots";
@@ -70,6 +71,34 @@ impl SlotManager {
         let by = Deadline::in_ms(LIMIT_MS);
         let copied = async { synchronize(&self.supervisor.connect(0, by).await?, by).await };
         copied.await.map_err(|why| format!("{OPERATION}: {why}"))
+    }
+
+    /// Gives a consumer's slot the option `failover`. PostgreSQL changes only an idle slot, so a consumer that streams
+    /// from it is disconnected.
+    pub(crate) async fn convert_slot(&self, name: &str) -> Result<(), String> {
+        // Another attempt would disconnect the consumer again, or leave another command waiting.
+        if self.logical.lock().unconverted.contains(name) {
+            return Ok(());
+        }
+        let by = Deadline::in_ms(LIMIT_MS);
+        let in_words = |why: SqlError| format!("the option failover of the slot {name}: {why}");
+        let target = self.supervisor.reachable_settings().replication_target();
+        let mut link = ReplicationConnection::open(&target, by).await.map_err(in_words)?;
+        let session = self.supervisor.connect(0, by).await.map_err(in_words)?;
+        self.logical.lock().unconverted.insert(name.to_owned());
+        // The command's own process also holds the slot for a moment, but does not stream.
+        let disconnect = format!(
+            "SELECT pg_terminate_backend(pid) FROM pg_get_replication_slots() JOIN pg_stat_get_wal_senders() \
+             ON pid = active_pid WHERE slot_name = {} AND state IN ('catchup', 'streaming')",
+            literal(name)
+        );
+        let both = tokio::try_join!(link.enable_failover(name, by), session.run(&disconnect, by));
+        both.map_err(in_words)?;
+        self.logical.lock().unconverted.remove(name);
+        tracing::info!(
+            "the slot {name} has the option failover now, so that its consumer cannot get ahead of the standbys"
+        );
+        Ok(())
     }
 
     /// Drops failover slots that were not synchronized from the leader, if the leader has slots of the same

@@ -99,6 +99,7 @@ async fn apply_plan_now(
     // The rows are released first, because the other work may take long.
     let releases = plan.releases.clone();
     todo.extend((!releases.is_empty()).then_some(SlotWork::ReleaseRows(releases)));
+    todo.extend(plan.to_convert.iter().cloned().map(SlotWork::Convert));
     let mut first_error = None;
     let mut defer_server_error = |result: Result<(), SqlError>| match result {
         Ok(()) => Ok(()),

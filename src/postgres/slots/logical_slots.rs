@@ -12,7 +12,7 @@ use hathi_pgclient::session::{ConnectTarget, Session, SqlError, literal};
 use hathi_postgres_server::sql::monitoring::{is_left_to_postgresql, lost};
 use hathi_postgres_server::sql::remote::{connect_to_member, decode_hex, literal_list};
 use hathi_postgres_server::state::ServerState;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::Path;
 use std::sync::Arc;
@@ -37,6 +37,8 @@ pub(crate) struct LogicalSlotState {
 
     /// Slots that could not be created, by name.
     failed: BTreeMap<String, FailedSlot>,
+    /// Slots that did not get the option `failover` when it was tried.
+    pub(crate) unconverted: BTreeSet<String>,
     /// What is known of the slots of this standby, by name.
     pub(crate) compared: BTreeMap<String, ComparedSlot>,
 }
@@ -69,6 +71,8 @@ impl FailedSlot {
 pub(crate) enum SlotWork {
     /// A slot to create (without a position) or to advance.
     Slot { name: String, wanted: WantedLogicalSlot },
+    /// A slot that gets the option `failover`.
+    Convert(String),
     /// Physical slots that stop keeping dead rows.
     ReleaseRows(BTreeMap<String, RowRelease>),
     /// Logical slots to compare with those of the leader.
@@ -95,6 +99,7 @@ impl SlotManager {
                     SlotWork::Slot { name, wanted } => {
                         manager.create_or_advance_slot(&mut session, name, wanted).await
                     }
+                    SlotWork::Convert(name) => manager.convert_slot(name).await,
                     SlotWork::ReleaseRows(slots) => {
                         let released = manager.release_rows(slots).await;
                         released.map_err(|why| format!("dead rows of idle slots: {why}"))
@@ -166,9 +171,11 @@ impl SlotManager {
         Err(why(error))
     }
 
-    /// Forgets failed slots, because another server may be able to create them.
+    /// Forgets failed slots, because another server may be able to create or convert them.
     pub fn forget_failed_slots(&self) {
-        self.logical.lock().failed.clear();
+        let mut logical = self.logical.lock();
+        logical.failed.clear();
+        logical.unconverted.clear();
     }
 }
 

@@ -249,6 +249,41 @@ async fn the_consumer_of_a_copied_slot_waits_for_the_standby() {
     }
 }
 
+/// The consumer creates its slot as `CREATE SUBSCRIPTION` does by default, and streams from it without a break.
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn the_consumer_of_its_own_slot_waits_for_the_standby() {
+    let mut options = options(Store::Etcd { members: 1 }).postgresql(17);
+    options.nodes = 2;
+    options.dcs = json!({"postgresql": {"parameters": {"wal_level": "logical"}}});
+    let cluster = Cluster::start(options).await;
+    let leader = cluster.healthy().await;
+    run(&cluster, leader, "CREATE TABLE told (n int)").await;
+    let (user, password, place) =
+        (sql::SUPERUSER, sql::SUPERUSER_PASSWORD, cluster.nodes[leader].pg());
+    let log = cluster.dir().join("consumer.log");
+    let mut consumer = std::process::Command::new(format!("{}/pg_recvlogical", yaml::bin_dir()));
+    consumer.args(["--create-slot", "--start", "--slot=cdc", "--file=-"]);
+    consumer.arg(format!("--dbname=postgres://{user}:{password}@{place}/postgres"));
+    let _consumer = Process::start(consumer, &log);
+    let has_read = |text| std::fs::read_to_string(&log).expect("its log").contains(text);
+
+    let converted = "SELECT 1 FROM pg_replication_slots WHERE slot_name = 'cdc' AND failover";
+    value(&cluster, 1 - leader, converted).await;
+    value(&cluster, leader, &format!("{converted} AND active")).await;
+    let listed = "SELECT pid FROM pg_replication_slots JOIN pg_stat_replication ON pid = active_pid \
+                  WHERE state = 'streaming' AND slot_name = current_setting('synchronized_standby_slots')";
+    let sender = value(&cluster, leader, listed).await.parse().expect("a process");
+    signal_pid(sender, Signal::STOP);
+    run(&cluster, leader, "INSERT INTO told VALUES (4711)").await;
+    let waits = "SELECT 1 FROM pg_stat_activity WHERE wait_event = 'WaitForStandbyConfirmation'";
+    value(&cluster, leader, waits).await;
+    let is_ahead = has_read(":4711");
+    signal_pid(sender, Signal::CONT);
+    assert!(!is_ahead);
+    let read = || async { has_read(":4711").then_some(()).ok_or_else(|| "no row".to_owned()) };
+    cluster.wait("the consumer has the row", read).await;
+}
+
 /// A consumer asks the new primary for a position in WAL that it has never had.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_consumer_that_is_ahead_is_reported() {

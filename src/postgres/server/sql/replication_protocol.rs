@@ -120,6 +120,12 @@ impl ReplicationConnection {
             .map(drop)
     }
 
+    /// Makes a logical slot a failover slot. The command waits until the slot has no reader, even after `by`.
+    pub async fn enable_failover(&mut self, slot: &str, by: Deadline) -> Result<(), SqlError> {
+        let command = format!("ALTER_REPLICATION_SLOT {} (FAILOVER true)", identifier(slot));
+        within(by, self.query(&command)).await.map(drop)
+    }
+
     /// Reports on behalf of the standby that reads this physical slot which dead rows the standby needs: none,
     /// or only those of the system catalogs from this transaction on. The position of the slot stays.
     ///
