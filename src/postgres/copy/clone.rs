@@ -160,6 +160,8 @@ impl Cloner {
         if let Some(role) = self.data_dir.change(WHAT, put_back).await? {
             self.server.active_settings.select_programs(None).await;
             self.server.set_role(role);
+            // The old data have the user's own files, so the saved ones would only grow stale.
+            self.copy_target.forget_own_files().await?;
         }
         Ok(())
     }
