@@ -408,7 +408,7 @@ pub(super) mod requested_keys {
         KEYS.with_borrow_mut(|keys| keys.insert(path.to_owned()));
     }
 
-    /// Returns the keys, and begins anew.
+    /// Returns the keys, and starts a new list.
     pub fn take() -> BTreeSet<String> {
         KEYS.take()
     }

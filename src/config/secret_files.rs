@@ -1,4 +1,4 @@
-//! Reads secrets that stand in files of their own: `password_file` in place of `password`.
+//! Reads secrets that are kept in files of their own: `password_file` in place of `password`.
 //!
 //! A relative path is below `$CREDENTIALS_DIRECTORY`, where systemd puts the credentials of a unit. The files are
 //! read again with the configuration, so a changed password needs only a reload. Those of the store are also
@@ -11,7 +11,7 @@ use serde_json::{Map, Value};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-/// The keys whose value may stand in a file.
+/// The keys whose value may be kept in a file.
 const SECRETS: [&str; 7] = [
     "password",
     "previous_password",

@@ -4,7 +4,7 @@
 //! has an age. The tables of `cycle::perform` say which actions need a recent one. A situation asks by itself only
 //! before a step that is not its last, such as the request for the leader lock. An older observation is
 //! repeated once and must be unchanged. Otherwise the cycle ends here, and the next one decides
-//! anew. So a slow DCS delays such a step by one read, and never prevents it for good.
+//! again. So a slow DCS delays such a step by one read, and never prevents it for good.
 
 use crate::context::Cycle;
 use crate::decision::Decision;

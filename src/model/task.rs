@@ -273,7 +273,7 @@ pub enum TaskOutcome {
     StillStarting,
     /// The server runs after a restart, but not as configured, and why. Only the operator takes this for a failure.
     FellBack(String),
-    /// It failed, and why. The next cycle observes and decides anew.
+    /// It failed, and why. The next cycle observes and decides again.
     Failed(String),
     /// No copy or rewind was made, and why. The data directory is as before.
     DataKept(String),

@@ -1,7 +1,8 @@
 //! What the router of a floating address tells the agent on its machine.
 //!
 //! The router has no login for the REST API, so the agent asks: it connects to an abstract Unix socket, and reads one
-//! line of JSON at once and after each change. Any local user can take such a name, so no decision rests on a line.
+//! line of JSON at once and after each change. Any local user can take such a name, so a line can change who is
+//! preferred in an election, but never who may lead.
 
 use serde::{Deserialize, Serialize};
 use std::net::IpAddr;

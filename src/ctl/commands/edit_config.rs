@@ -237,7 +237,7 @@ fn conflict_error() -> CtlError {
 }
 
 /// Shows what another client changed meanwhile, and returns the configuration with both changes, which the operator
-/// confirms anew.
+/// confirms again.
 async fn merge_concurrent_change(
     context: &Context<'_>,
     arguments: &EditConfigArguments,

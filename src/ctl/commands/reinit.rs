@@ -1,4 +1,4 @@
-//! Makes members copy the leader's data anew.
+//! Gives members a new copy of the leader's data.
 
 use crate::connection::Context;
 use crate::operations::new_copy::{self, NewCopy};

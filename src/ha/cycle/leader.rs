@@ -451,7 +451,7 @@ fn warn_of_unsafe_slots(cycle: &mut Cycle<'_>) {
     if !slots.is_empty() {
         let why = format!(
             "the logical slots {slots} may lack rows of the system catalogs, because the former leader did not \
-             keep them for this member yet: if decoding fails, create the slots again and copy the tables anew"
+             keep them for this member yet: if decoding fails, recreate the slots and copy the tables again"
         );
         cycle.add_warning(Rule::UnsafeSlots, why);
     }

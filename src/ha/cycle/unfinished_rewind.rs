@@ -1,6 +1,6 @@
 //! pg_rewind began to write and did not finish: the data directory holds files of two servers.
 //!
-//! No server may start in it, whatever its control file says. It is rewound again or copied anew, also if
+//! No server may start in it, whatever its control file says. It is rewound again or gets a new copy, also if
 //! the options that protect diverged data are off: it does not hold the member's own data any more.
 
 use crate::context::Cycle;

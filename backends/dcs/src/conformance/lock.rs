@@ -278,7 +278,7 @@ pub async fn a_rewrite_defeats_a_revocation(harness: &dyn Harness) -> Outcome {
     Ok(())
 }
 
-/// After a bootstrap the lock is taken whoever holds it.
+/// After a bootstrap the lock is taken even if another member holds it.
 pub async fn take_leader_overrides(harness: &dyn Harness) -> Outcome {
     let case = TestStore::healthy(harness).await;
     let a = case.member("a").await;
