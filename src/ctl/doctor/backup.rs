@@ -14,10 +14,8 @@ pub fn check(backups: &Backups, members: &[MemberReport], now: DateTime<Utc>) ->
         let seconds = now.signed_duration_since(run.started).num_seconds().max(0).unsigned_abs();
         format!("the last good backup began {} ago, on {}", format_duration(seconds), run.member)
     });
-    let statuses = members.iter().filter_map(|member| member.status.as_ref().ok());
-    let mut problems = statuses.flat_map(|status| &status.problems);
     let age = age.as_deref().unwrap_or("there is no good backup");
-    if let Some(problem) = problems.find(|problem| problem.kind == ProblemKind::Backup.as_str()) {
+    if let Some(problem) = members.iter().find_map(|it| it.problem(ProblemKind::Backup)) {
         let what = format!("{age}, and {}", problem.what);
         return Some(Finding::error(Check::Backup, "backup", what, &problem.advice));
     }

@@ -39,9 +39,7 @@ pub fn check_servers(cluster: &str, view: &ClusterView, members: &[MemberReport]
         let what = "its replay of WAL is paused: it shows old data";
         Finding::warning(Check::Postgresql, &member.name, what, "run SELECT pg_wal_replay_resume()")
     }));
-    let statuses = members.iter().flat_map(|member| &member.status);
-    let mut problems = statuses.flat_map(|status| &status.problems);
-    let advice = if problems.any(|problem| problem.kind == ProblemKind::Parameters.as_str()) {
+    let advice = if members.iter().any(|it| it.problem(ProblemKind::Parameters).is_some()) {
         "restart no other member until PostgreSQL starts with these values where it has failed"
             .to_owned()
     } else {

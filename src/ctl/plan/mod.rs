@@ -1,7 +1,7 @@
 //! The plan of an operation that stops writes, which the operator sees before the last question.
 //!
 //! ```text
-//!  ClusterReport ─► MemberFacts ─► Plan ─► stderr, or the field `plan` of --json
+//!  ClusterReport ─► Plan ─► stderr, or the field `plan` of --json
 //! ```
 //! Whether a member can take over is judged by the rule that the leader uses.
 
@@ -17,7 +17,6 @@ use hathi_ha::{OTHER_SITE, SitePreference, is_in_site, overrule_gate};
 use hathi_model::command::SwitchoverRequest;
 use hathi_model::peers::Probe;
 use hathi_model::problem::ProblemKind;
-use hathi_rest::decision::DecisionDocument;
 use hathi_rest::status::StatusDocument;
 use serde::Serialize;
 use serde_json::Value;
@@ -120,8 +119,7 @@ async fn build_plan(
     }
     let questions = Questions::Decisions(Some(REQUEST_TIMEOUT));
     let report = ClusterReport::collect(&context.members, view, &view.members, questions).await;
-    let reports: Vec<_> = report.members.into_iter().map(member_facts).collect();
-    Some(Plan::new(view, operation, &reports))
+    Some(Plan::new(view, operation, &report.members))
 }
 
 /// True if commits may have to wait while this member is away.
@@ -134,51 +132,15 @@ fn synchronous_standbys(view: &ClusterView) -> Vec<&MemberName> {
     sync.map(|sync| sync.value.voters.iter().collect()).unwrap_or_default()
 }
 
-/// What a plan needs of the answers of one member.
-#[derive(Debug)]
-struct MemberFacts {
-    name: MemberName,
-    probe: Probe,
-    /// False if its receivers and slots are unknown.
-    has_status: bool,
-    /// Receivers of its WAL, members or not: the name and the state of each.
-    receivers: Vec<(String, String)>,
-    /// Its slots that belong to no member and are not declared.
-    unknown_slots: Vec<String>,
-    /// Its problem `slot_copy`, which names the declared logical slots that it lacks.
-    slot_problem: Option<String>,
-    /// Empty for members that keep no decisions.
-    decisions: Vec<DecisionDocument>,
-}
-
-fn member_facts(report: MemberReport) -> MemberFacts {
-    let has_status = report.status.is_ok();
-    let document = report.status.unwrap_or_default();
-    MemberFacts {
-        name: report.name,
-        probe: report.probe,
-        has_status,
-        receivers: receivers(&document),
-        unknown_slots: document.unknown_slots,
-        slot_problem: document
-            .problems
-            .into_iter()
-            .find(|problem| problem.kind == ProblemKind::SlotCopy.as_str())
-            .map(|problem| problem.what),
-        decisions: report.decisions.unwrap_or_default(),
-    }
-}
-
-/// Returns all receivers of a member's WAL, by its status document.
-fn receivers(status: &StatusDocument) -> Vec<(String, String)> {
-    let text = |connection: &Value, key: &str| {
-        connection.get(key).and_then(Value::as_str).unwrap_or("unknown").to_owned()
+/// Returns the name and the state of each receiver of this server's WAL that is no member.
+fn other_receivers(view: &ClusterView, status: &StatusDocument) -> Vec<String> {
+    let describe = |connection: &Value| {
+        let text = |key: &str| connection.get(key).and_then(Value::as_str).unwrap_or("unknown");
+        let name = text("application_name");
+        let is_member = view.members.iter().any(|it| it.name.as_str().eq_ignore_ascii_case(name));
+        (!is_member).then(|| format!("{name} ({})", text("state")))
     };
-    let named = status
-        .replication
-        .iter()
-        .map(|connection| (text(connection, "application_name"), text(connection, "state")));
-    named.collect()
+    status.replication.iter().filter_map(describe).collect()
 }
 
 /// One member that might lead next.
@@ -219,14 +181,10 @@ struct Plan {
 }
 
 impl Plan {
-    fn new(view: &ClusterView, operation: PlannedOperation<'_>, reports: &[MemberFacts]) -> Self {
+    fn new(view: &ClusterView, operation: PlannedOperation<'_>, reports: &[MemberReport]) -> Self {
         let leader = view.leader_name();
-        let is_member = |name: &str| {
-            view.members.iter().any(|member| member.name.as_str().eq_ignore_ascii_case(name))
-        };
         let of_leader = reports.iter().find(|report| Some(&report.name) == leader);
-        let receivers = of_leader.into_iter().flat_map(|report| &report.receivers);
-        let others = receivers.filter(|(name, _)| !is_member(name));
+        let status = of_leader.and_then(|report| report.status.as_ref().ok());
         let mut plan = Self {
             action: "restart",
             leader: leader.cloned(),
@@ -234,12 +192,13 @@ impl Plan {
             candidates: Vec::new(),
             synchronous_standbys: synchronous_standbys(view).into_iter().cloned().collect(),
             permanent_slots: permanent_slots(view),
-            unknown_slots: of_leader.map(|report| report.unknown_slots.clone()).unwrap_or_default(),
-            other_receivers: others.map(|(name, state)| format!("{name} ({state})")).collect(),
-            is_leader_silent: leader.is_some() && of_leader.is_none_or(|report| !report.has_status),
+            unknown_slots: status.map(|it| it.unknown_slots.clone()).unwrap_or_default(),
+            other_receivers: status.map(|it| other_receivers(view, it)).unwrap_or_default(),
+            is_leader_silent: leader.is_some() && status.is_none(),
             earlier_write_stops: Vec::new(),
         };
-        let logs: Vec<_> = reports.iter().map(|report| report.decisions.as_slice()).collect();
+        let logs: Vec<_> =
+            reports.iter().map(|it| it.decisions.as_deref().unwrap_or_default()).collect();
         match operation {
             PlannedOperation::LeaderChange(request) => {
                 plan.action = request.action();
@@ -389,9 +348,9 @@ impl Plan {
 fn candidates(
     view: &ClusterView,
     request: &SwitchoverRequest,
-    reports: &[MemberFacts],
+    reports: &[MemberReport],
 ) -> Vec<Candidate> {
-    let lsn_of = |report: &MemberFacts| match &report.probe {
+    let lsn_of = |report: &MemberReport| match &report.probe {
         Probe::Answered(answer) => Some(answer.lsn),
         Probe::Stopped(_) | Probe::Unreachable(_) => None,
     };
@@ -408,18 +367,17 @@ fn candidates(
         let is_forced =
             !request.is_switchover() && request.failover.candidate.as_ref() == Some(name);
         let is_synchronous = is_forced || record.is_none_or(|record| record.value.names(name));
-        let refusal = if view.member(name).is_some_and(|member| member.data.nofailover()) {
+        let member = view.member(name);
+        let slot_problem = report.problem(ProblemKind::SlotCopy);
+        let refusal = if member.is_some_and(|it| it.data.nofailover()) {
             Some(FORBIDDEN_BY_TAGS.to_owned())
-        } else if view
-            .member(name)
-            .is_some_and(|it| !is_in_site(it, request.failover.site.as_deref()))
-        {
+        } else if member.is_some_and(|it| !is_in_site(it, request.failover.site.as_deref())) {
             Some(OTHER_SITE.to_owned())
         } else if !is_synchronous {
             Some("not a synchronous standby".to_owned())
-        } else if request.is_switchover() && report.slot_problem.is_some() {
+        } else if let Some(problem) = slot_problem.filter(|_| request.is_switchover()) {
             // The leader refuses a switchover to a member that lacks a declared logical slot.
-            report.slot_problem.clone()
+            Some(problem.what.clone())
         } else {
             let probe =
                 if is_forced { &overrule_gate(report.probe.clone(), view) } else { &report.probe };
@@ -477,6 +435,7 @@ pub fn permanent_slots(view: &ClusterView) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::reports::cluster_report::tests::answered;
     use hathi_dcs::{Version, ViewBuilder};
     use hathi_model::peers::PeerStatus;
     use serde_json::json;
@@ -495,9 +454,10 @@ mod tests {
         builder.build()
     }
 
-    fn reports(lsns: [u64; 4]) -> Vec<MemberFacts> {
-        let report = |(name, lsn): (&str, u64)| MemberFacts {
-            name: name.into(),
+    fn reports(lsns: [u64; 4]) -> Vec<MemberReport> {
+        let receivers =
+            ["b", "audit"].map(|name| json!({"application_name": name, "state": "streaming"}));
+        let report = |(name, lsn): (&str, u64)| MemberReport {
             probe: Probe::Answered(PeerStatus {
                 in_recovery: name != "a",
                 lsn: Lsn(lsn),
@@ -505,11 +465,7 @@ mod tests {
                 failover_priority: 1,
                 ..PeerStatus::default()
             }),
-            has_status: true,
-            receivers: ["b", "audit"].map(|name| (name.to_owned(), "streaming".to_owned())).into(),
-            unknown_slots: Vec::new(),
-            slot_problem: None,
-            decisions: Vec::new(),
+            ..answered(name, json!({ "replication": receivers }))
         };
         ["a", "b", "c", "d"].into_iter().zip(lsns).map(report).collect()
     }
@@ -571,7 +527,8 @@ mod tests {
     #[test]
     fn a_member_without_a_declared_slot_is_no_candidate_of_a_switchover() {
         let mut reports = reports([9; 4]);
-        reports[2].slot_problem = Some("no copy of cdc".into());
+        let problem = json!({"kind": ProblemKind::SlotCopy.as_str(), "what": "no copy of cdc"});
+        reports[2].status = answered("c", json!({ "problems": [problem] })).status;
         for is_switchover in [true, false] {
             let request = request(is_switchover, Some("c"));
             let operation = PlannedOperation::LeaderChange(&request);
@@ -584,8 +541,8 @@ mod tests {
     #[test]
     fn unknown_slots_of_the_leader_are_told() {
         let mut reports = reports([9; 4]);
-        reports[0].unknown_slots = vec!["plain".into()];
-        reports[1].unknown_slots = vec!["other".into()];
+        reports[0].status.as_mut().unwrap().unknown_slots = vec!["plain".into()];
+        reports[1].status.as_mut().unwrap().unknown_slots = vec!["other".into()];
         let request = request(true, None);
         let plan =
             Plan::new(&view("a", &json!({})), PlannedOperation::LeaderChange(&request), &reports);
@@ -596,7 +553,7 @@ mod tests {
     #[test]
     fn a_leader_that_does_not_answer_is_told() {
         let mut reports = reports([9; 4]);
-        reports[0].has_status = false;
+        reports[0].status = Err("refused".into());
         let request = request(false, Some("b"));
         let plan =
             Plan::new(&view("a", &json!({})), PlannedOperation::LeaderChange(&request), &reports);

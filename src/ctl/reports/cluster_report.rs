@@ -6,8 +6,9 @@ use crate::connection::{MemberClient, MemberError};
 use crate::model::dynamic_settings;
 use hathi_dcs::{ClusterView, Member, MemberName};
 use hathi_model::peers::Probe;
+use hathi_model::problem::ProblemKind;
 use hathi_rest::decision::{ALL_DECISIONS_PATH, DecisionDocument, parse_log};
-use hathi_rest::status::{DiagnosticsDocument, StatusDocument};
+use hathi_rest::status::{DiagnosticsDocument, ProblemDocument, StatusDocument};
 use hathi_tasks::join_all;
 use http::{Method, StatusCode};
 use std::time::Duration;
@@ -84,6 +85,11 @@ impl MemberReport {
     /// Returns the diagnostics, if the member has sent any.
     pub fn diagnostics(&self) -> Option<&DiagnosticsDocument> {
         self.status.as_ref().ok()?.diagnostics.as_ref()
+    }
+
+    /// Returns its problem of this kind, if it reports one.
+    pub fn problem(&self, kind: ProblemKind) -> Option<&ProblemDocument> {
+        self.status.as_ref().ok()?.problems.iter().find(|problem| problem.kind == kind.as_str())
     }
 
     /// True if the member has a lease and checks, and has answered without telling of them.
