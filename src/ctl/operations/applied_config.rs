@@ -5,6 +5,7 @@
 use crate::connection::{Cluster, Context};
 use crate::operations::wait::{StoreFailure, Wait};
 use crate::outcome::CtlError;
+use crate::reports::cluster_report::within;
 use crate::reports::member_status::{NO_DIAGNOSTICS, fetch_diagnostics};
 use hathi_dcs::{ClusterView, Deadline, Member, masked_paths};
 use hathi_rest::config_hash;
@@ -12,7 +13,6 @@ use hathi_tasks::join_all;
 use http::Method;
 use serde_json::{Map, Value};
 use std::time::Duration;
-use tokio::time::timeout;
 
 /// Shortest time for the answers of one member.
 const MIN_REQUEST_TIMEOUT: Duration = Duration::from_millis(900);
@@ -94,9 +94,8 @@ async fn is_config_pending(
     hash: u32,
     by: Deadline,
 ) -> Result<bool, String> {
-    let answer =
-        timeout(by.left().max(MIN_REQUEST_TIMEOUT), fetch_diagnostics(context, member)).await;
-    let status = answer.map_err(|_| "no answer in time".to_owned())?.map_err(|error| error.why)?;
+    let limit = by.left().max(MIN_REQUEST_TIMEOUT);
+    let status = within(Some(limit), fetch_diagnostics(context, member)).await?;
     match status.diagnostics {
         None if member.data.agent.is_some() => Err(NO_DIAGNOSTICS.to_owned()),
         None => Ok(false),

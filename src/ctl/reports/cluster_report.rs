@@ -148,14 +148,14 @@ async fn ask(
             log.ok_or_else(|| "it keeps no decisions, as members that run Patroni".to_owned())
         });
     }
-    if let Ok(answer) = status {
-        (report.status, report.probe, report.clock) =
-            (Ok(answer.document), answer.probe, answer.clock);
+    if let Ok((document, probe, clock)) = status {
+        (report.status, report.probe, report.clock) = (Ok(document), probe, clock);
     }
     report
 }
 
-async fn within<T>(
+/// Awaits the answer of a member. The error tells why there is none.
+pub async fn within<T>(
     limit: Option<Duration>,
     request: impl Future<Output = Result<T, MemberError>>,
 ) -> Result<T, String> {

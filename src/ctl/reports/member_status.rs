@@ -17,20 +17,13 @@ pub(super) const OTHER_SERVER: &str =
 /// The reason for which a member that runs hathi has no diagnostics.
 pub const NO_DIAGNOSTICS: &str = "its version of hathi sends no diagnostics";
 
-/// A status document that the member itself has sent.
-pub(super) struct StatusAnswer {
-    pub document: StatusDocument,
-    /// The document as a leader race reads it.
-    pub probe: Probe,
-    pub clock: Option<ClockReading>,
-}
-
 /// Reads the status document at `path`, and checks who answered: another server may have got the member's address.
+/// Returns it also as a leader race reads it, and the time of the answer.
 pub(super) async fn request_status(
     client: &MemberClient,
     member: &Member,
     path: &str,
-) -> Result<StatusAnswer, MemberError> {
+) -> Result<(StatusDocument, Probe, Option<ClockReading>), MemberError> {
     let failure = |why| MemberError { member: member.name.clone(), why, may_have_acted: false };
     let sent = Utc::now();
     let answer = client.send(member, Method::GET, path, None).await?;
@@ -41,7 +34,7 @@ pub(super) async fn request_status(
     if name.is_some_and(|name| name != member.name.as_str()) {
         return Err(failure(OTHER_SERVER.to_owned()));
     }
-    Ok(StatusAnswer { document, probe: parse_probe(&answer.body), clock })
+    Ok((document, parse_probe(&answer.body), clock))
 }
 
 /// Asks one member.
@@ -52,7 +45,7 @@ pub async fn fetch_status(
     context: &Context<'_>,
     member: &Member,
 ) -> Result<StatusDocument, MemberError> {
-    Ok(request_status(&context.members, member, "patroni").await?.document)
+    Ok(request_status(&context.members, member, "patroni").await?.0)
 }
 
 /// As [`fetch_status`], with the diagnostics. Patroni and hathi 0.2.0 send none.
@@ -60,5 +53,5 @@ pub async fn fetch_diagnostics(
     context: &Context<'_>,
     member: &Member,
 ) -> Result<StatusDocument, MemberError> {
-    Ok(request_status(&context.members, member, DIAGNOSTICS_PATH).await?.document)
+    Ok(request_status(&context.members, member, DIAGNOSTICS_PATH).await?.0)
 }
