@@ -206,7 +206,7 @@ impl<'a> Driver<'a> {
         CtlError::refused(format!("another command has cancelled or replaced this {name}"))
     }
 
-    pub(super) fn to_error(&self, error: UpdateError) -> CtlError {
+    fn to_error(&self, error: UpdateError) -> CtlError {
         let advice = match self.kind {
             OperationKind::Restore => "run the command again",
             OperationKind::Upgrade => "see `hathi ctl upgrade`",

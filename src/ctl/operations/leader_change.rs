@@ -112,8 +112,12 @@ pub fn is_unknown(reply: &OperatorReply) -> bool {
     reply.text.contains("status unknown")
 }
 
-fn unknown_reply(request: &SwitchoverRequest) -> OperatorReply {
-    OperatorReply::new(503, format!("{} status unknown", request.title()))
+/// Returns the reply to a request that the cluster has taken, and that no member has answered.
+fn taken_reply(request: &SwitchoverRequest) -> OperatorReply {
+    match request.failover.scheduled_at {
+        Some(_) => OperatorReply::new(202, "Switchover scheduled"),
+        None => OperatorReply::new(503, format!("{} status unknown", request.title())),
+    }
 }
 
 /// Asks one member after the other until one answers: first the leader, and without a leader the candidate.
@@ -180,13 +184,9 @@ async fn recover_lost_reply(
 ) -> Option<OperatorReply> {
     let now = cluster.load_view().await.ok()?;
     let is_pending = now.pending_failover().is_some_and(|stored| stored.value == request.failover);
-    match request.failover.scheduled_at {
-        Some(_) => is_pending.then(|| OperatorReply::new(202, "Switchover scheduled")),
-        None => {
-            let has_moved = now.leader_name() != before.leader_name();
-            (is_pending || has_moved).then(|| unknown_reply(request))
-        }
-    }
+    let is_immediate = request.failover.scheduled_at.is_none();
+    let has_moved = is_immediate && now.leader_name() != before.leader_name();
+    (is_pending || has_moved).then(|| taken_reply(request))
 }
 
 /// Writes the request into the DCS, where the leader finds it.
@@ -196,9 +196,8 @@ async fn write_to_dcs(
     request: &SwitchoverRequest,
 ) -> Result<OperatorReply, CtlError> {
     let action = request.action();
-    let scheduled_at = request.failover.scheduled_at;
     // Members refuse this themselves, and the leader would take it for a schedule that it missed.
-    if scheduled_at.is_some_and(|at| at < chrono::Utc::now()) {
+    if request.failover.scheduled_at.is_some_and(|at| at < chrono::Utc::now()) {
         return Err(CtlError::refused(format!("Cannot schedule {action} in the past")));
     }
     let stamp = schedule::message_timestamp();
@@ -206,10 +205,7 @@ async fn write_to_dcs(
         .console
         .print_line(format!("{stamp} Could not {action} using Patroni api, falling back to DCS"));
     cluster.dcs.write_failover(&request.failover, Expect::Anything, cluster.deadline()).await?;
-    Ok(match scheduled_at {
-        Some(_) => OperatorReply::new(202, "Switchover scheduled"),
-        None => unknown_reply(request),
-    })
+    Ok(taken_reply(request))
 }
 
 /// Waits until the DCS shows how the request ended, as long as a member would wait. `None`: it does not show it.

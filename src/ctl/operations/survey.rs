@@ -8,7 +8,7 @@ use crate::operations::driver::Driver;
 use crate::operations::wait::Wait;
 use crate::outcome::{CtlError, Outcome};
 use hathi_dcs::{ClusterView, MemberName};
-use hathi_model::operation::{self, OperationRecord};
+use hathi_model::operation::OperationRecord;
 use serde_json::json;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -28,12 +28,11 @@ const UNPROTECTED_EXIT_CODE: u8 = 3;
 impl Driver<'_> {
     /// Asks the members for new reports, and returns the record when they have answered or the time is up.
     pub async fn survey<R: OperationRecord>(&self, id: &str) -> Result<(R, ClusterView), CtlError> {
-        let (dcs, by) = (&*self.cluster.dcs, self.cluster.deadline());
-        let asked = operation::update(dcs, id, by, |record: &mut R, view| {
+        let asked = self.update(id, |record: &mut R, view| {
             record.replication_mut().ask(view);
             Ok(())
         });
-        asked.await.map_err(|error| self.to_error(error))?;
+        asked.await?;
         let began = Instant::now();
         let awaited = |record: &R, view: &ClusterView| {
             let loop_wait = Duration::from_millis(dynamic_settings::timing(view).loop_wait_ms());
@@ -123,8 +122,7 @@ impl Driver<'_> {
                 missing = self.ask_for_shortfalls::<R>(id, expectation).await;
             }
             if missing.is_empty() {
-                let (dcs, by) = (&*self.cluster.dcs, self.cluster.deadline());
-                let confirmed = operation::update(dcs, id, by, |record: &mut R, _| {
+                let confirmed = self.update(id, |record: &mut R, _| {
                     let survey = record.replication_mut();
                     // A rollback may have begun meanwhile.
                     survey.is_confirmed |= survey.before.as_ref() == Some(expectation.before);
