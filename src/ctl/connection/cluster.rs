@@ -1,6 +1,6 @@
 //! Reads the records of one cluster within the time limit, and words the errors of its DCS.
 
-use super::{rest_store, server_probe};
+use super::{members, rest_store, server_probe};
 use crate::model::groups::{self, Groups};
 use crate::outcome::CtlError;
 use hathi_config::DcsSection;
@@ -56,7 +56,7 @@ impl Cluster {
 
     /// Returns the moment by which a request to the DCS must be answered.
     pub fn deadline(&self) -> Deadline {
-        Deadline::in_ms(u64::try_from(self.limit.as_millis()).unwrap_or(u64::MAX))
+        members::deadline(self.limit)
     }
 
     /// Tells which configured servers accept a connection, for a DCS that says no more about them.

@@ -148,7 +148,8 @@ pub fn body_text(answer: &HttpAnswer) -> String {
     String::from_utf8_lossy(&answer.body).trim_end().to_owned()
 }
 
-fn deadline(limit: Duration) -> Deadline {
+/// Returns the moment at which this time limit ends, if it begins now.
+pub(super) fn deadline(limit: Duration) -> Deadline {
     Deadline::in_ms(u64::try_from(limit.as_millis()).unwrap_or(u64::MAX))
 }
 

@@ -3,7 +3,7 @@
 //! It implements [`Dcs`], so that every command works in the same way on both. What the API cannot do is refused
 //! with one line.
 
-use super::members::{MemberClient, body_text};
+use super::members::{MemberClient, body_text, deadline};
 use crate::operations::wait::Wait;
 use crate::outcome::CtlError;
 use async_trait::async_trait;
@@ -56,19 +56,15 @@ impl RestStore {
     ) -> Result<Self, CtlError> {
         let mut store = Self { client, base: url.to_owned(), scope: String::new() };
         let ask = async |_: &mut Wait| {
-            let by = Deadline::in_ms(u64::try_from(limit.as_millis()).unwrap_or(u64::MAX));
-            let answer = store.send(Method::GET, "cluster", None, by).await;
+            let answer = store.send(Method::GET, "cluster", None, deadline(limit)).await;
             let is_final = answer.as_ref().is_ok_and(|(status, _)| !status.is_server_error());
             (is_final || Instant::now() + RETRY_INTERVAL >= wait_until).then_some(answer)
         };
         let answer = Wait::every(RETRY_INTERVAL).until_some(ask).await;
         let cluster = store.document("cluster", answer?)?;
-        match serde_json::from_value::<ClusterDocument>(cluster).unwrap_or_default().scope {
-            Some(scope) => store.scope = scope,
-            None => {
-                return Err(CtlError::refused(format!("{url}: no REST API of a cluster's member")));
-            }
-        }
+        let scope = serde_json::from_value::<ClusterDocument>(cluster).unwrap_or_default().scope;
+        let no_member = || CtlError::refused(format!("{url}: no REST API of a cluster's member"));
+        store.scope = scope.ok_or_else(no_member)?;
         Ok(store)
     }
 
