@@ -277,6 +277,16 @@ async fn confirm_leader_change(
     console.require_consent(force, &question, &aborted).await
 }
 
+/// Makes the request that this leader hands over now, to the candidate or else to any member.
+pub(super) fn switchover_request(
+    leader: &MemberName,
+    candidate: Option<&MemberName>,
+) -> SwitchoverRequest {
+    let (leader, candidate) = (Some(leader.clone()), candidate.cloned());
+    let failover = Failover { leader, candidate, ..Failover::default() };
+    SwitchoverRequest { switchover: true, failover }
+}
+
 /// Sends the request, and returns how it ended. Ctrl-C meanwhile says that the cluster goes on.
 pub(super) async fn send_request(
     context: &Context<'_>,

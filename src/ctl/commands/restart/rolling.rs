@@ -13,7 +13,7 @@ use super::blocker::{
 };
 use super::progress::Progress;
 use super::{RestartArguments, request_body, restart_member};
-use crate::commands::switchover;
+use crate::commands::switchover::{send_and_report, switchover_request};
 use crate::connection::{Cluster, Context};
 use crate::model::cluster_health::working_leader;
 use crate::model::dynamic_settings;
@@ -28,8 +28,7 @@ use crate::plan::restart_order::{
 };
 use crate::plan::{self, PlannedOperation};
 use crate::reports::member_status::fetch_status;
-use hathi_dcs::{ClusterView, Failover, Member, MemberName};
-use hathi_model::command::SwitchoverRequest;
+use hathi_dcs::{ClusterView, Member, MemberName};
 use hathi_rest::restart;
 use hathi_tasks::join_all;
 use serde_json::Value;
@@ -78,7 +77,11 @@ pub async fn run(context: &Context<'_>, arguments: &RestartArguments) -> Result<
     let mut progress = Progress::new(console, &target, arguments.switchover, &steps);
     let mut outcome = Outcome::Done;
     for step in &steps {
-        outcome = restart.run_step(step, &body, &mut replies, &mut progress).await;
+        let result = restart.run_step(step, &body, &mut replies, &mut progress).await;
+        outcome = result.unwrap_or_else(|why| {
+            console.print_notice(format!("Error: {why}"));
+            Outcome::Failed
+        });
         if outcome != Outcome::Done {
             break;
         }
@@ -140,7 +143,7 @@ async fn print_plan(
         console.print_line(format!("  {number}. {step}"));
     }
     let handover = steps.iter().find(|step| step.action == RestartAction::Switchover);
-    let request = handover.map(|step| switchover_request(&step.member.name));
+    let request = handover.map(|step| switchover_request(&step.member.name, None));
     let operation = match &request {
         Some(request) => PlannedOperation::LeaderChange(request),
         None => PlannedOperation::Restart(members),
@@ -156,12 +159,6 @@ async fn print_plan(
     }
     // The first line is a title.
     lines.iter().skip(1).for_each(|line| console.print_line(line));
-}
-
-/// Makes the request that another member takes over from this leader.
-fn switchover_request(leader: &MemberName) -> SwitchoverRequest {
-    let failover = Failover { leader: Some(leader.clone()), ..Failover::default() };
-    SwitchoverRequest { switchover: true, failover }
 }
 
 /// The cluster during the restarts.
@@ -180,25 +177,17 @@ struct RollingRestart<'a> {
 }
 
 impl RollingRestart<'_> {
-    /// Carries one step out, and waits until the cluster works as before.
+    /// Carries one step out, and waits until the cluster works as before. An error is one that was not printed yet.
     async fn run_step(
         &mut self,
         step: &RestartStep<'_>,
         body: &Value,
         replies: &mut Replies<'_>,
         progress: &mut Progress<'_>,
-    ) -> Outcome {
-        let console = self.context.console;
-        let old_start = match fetch_status(self.context, step.member)
-            .await
-            .map_err(|error| error.why)
-        {
-            Ok(status) => status.postmaster_start_time,
-            Err(why) => {
-                console.print_notice(format!("Error: {} does not answer: {why}", step.member.name));
-                return Outcome::Failed;
-            }
-        };
+    ) -> Result<Outcome, String> {
+        let name = &step.member.name;
+        let before = fetch_status(self.context, step.member).await;
+        let before = before.map_err(|error| format!("{name} does not answer: {}", error.why))?;
         progress.begin();
         let outcome = match step.action {
             RestartAction::Restart => {
@@ -206,58 +195,43 @@ impl RollingRestart<'_> {
                 with_preparation_shown(self.context, self.cluster, request).await;
                 replies.last_outcome()
             }
-            RestartAction::Switchover => self.switch_over(&step.member.name).await,
+            RestartAction::Switchover => {
+                let request = switchover_request(name, None);
+                send_and_report(self.context, self.cluster, self.view, &request)
+                    .await
+                    .inspect_err(|_| progress.record_outcome(Outcome::Failed))
+                    .map_err(|error| error.to_string())?
+            }
         };
         progress.record_outcome(outcome);
-        if outcome != Outcome::Done {
-            return outcome;
+        if outcome == Outcome::Done {
+            self.await_cluster(step, progress, before.postmaster_start_time.as_deref()).await?;
+            progress.complete();
         }
-        let (steps_so_far, is_last) = (progress.steps_so_far(), progress.is_last());
-        match self.await_cluster(step, steps_so_far, old_start.as_deref(), is_last).await {
-            Ok(()) => {
-                progress.complete();
-                Outcome::Done
-            }
-            Err(why) => {
-                console.print_notice(format!("Error: {why}"));
-                Outcome::Failed
-            }
-        }
+        Ok(outcome)
     }
 
-    async fn switch_over(&self, leader: &MemberName) -> Outcome {
-        let request = switchover_request(leader);
-        let result =
-            switchover::send_and_report(self.context, self.cluster, self.view, &request).await;
-        result.unwrap_or_else(|error| {
-            self.context.console.print_notice(format!("Error: {error}"));
-            Outcome::Failed
-        })
-    }
-
-    /// Waits until the member of this step has restarted and the whole cluster works. `so_far`: the steps up to this
-    /// one.
+    /// Waits until the member of this step has restarted and the whole cluster works.
     ///
     /// # Errors
     /// The blocker that time did not remove.
     async fn await_cluster(
         &mut self,
         step: &RestartStep<'_>,
-        steps_so_far: &[RestartStep<'_>],
+        progress: &Progress<'_>,
         old_start: Option<&str>,
-        is_last: bool,
     ) -> Result<(), String> {
         let name = &step.member.name;
         if step.action == RestartAction::Switchover {
             self.leader = self.poll_until(|answers| check_new_leader(answers, name)).await?;
         }
         let position = self.poll_until(|answers| check_restarted(answers, name, old_start)).await?;
-        if self.leader == *name && !is_last {
+        if self.leader == *name && !progress.is_last() {
             self.position = position;
         }
         self.poll_until(|answers| {
             check_cluster(answers, &self.leader, self.position)?;
-            check_parameters(answers, steps_so_far)
+            check_parameters(answers, progress.steps_so_far())
         })
         .await
     }

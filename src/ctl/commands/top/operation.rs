@@ -1,13 +1,14 @@
 //! What an operator requests by one key. Each request is that of the command of the same name.
 
 use crate::commands::pause::{self, PauseArguments};
-use crate::commands::{restart, switchover};
+use crate::commands::restart;
+use crate::commands::switchover::{send_request, switchover_request};
 use crate::connection::{Cluster, Context};
 use crate::console::Console;
 use crate::operations::replies::{self, Replies};
 use crate::outcome::CtlError;
 use crate::plan::{self, PlannedOperation};
-use hathi_dcs::{ClusterView, Failover, Member, MemberName};
+use hathi_dcs::{ClusterView, Member, MemberName};
 use hathi_model::command::SwitchoverRequest;
 use serde_json::json;
 use std::fmt;
@@ -51,7 +52,7 @@ impl Operation {
     pub async fn plan(&self, context: &Context<'_>, view: &ClusterView) -> Vec<String> {
         match self {
             Self::Switchover { leader, candidate } => {
-                let request = switchover_request(leader, candidate);
+                let request = switchover_request(leader, Some(candidate));
                 plan::lines(context, view, PlannedOperation::LeaderChange(&request)).await
             }
             Self::Restart(name) => {
@@ -73,7 +74,8 @@ impl Operation {
         let context = &context.with_console(&console);
         let result = match self {
             Self::Switchover { leader, candidate } => {
-                switch_over(context, cluster, view, &switchover_request(leader, candidate)).await
+                switch_over(context, cluster, view, &switchover_request(leader, Some(candidate)))
+                    .await
             }
             Self::Restart(name) => {
                 let mut replies = Replies::new(&console);
@@ -98,21 +100,13 @@ impl Operation {
     }
 }
 
-fn switchover_request(leader: &MemberName, candidate: &MemberName) -> SwitchoverRequest {
-    let (leader, candidate) = (Some(leader.clone()), Some(candidate.clone()));
-    SwitchoverRequest {
-        switchover: true,
-        failover: Failover { leader, candidate, scheduled_at: None, site: None },
-    }
-}
-
 async fn switch_over(
     context: &Context<'_>,
     cluster: &Cluster,
     view: &ClusterView,
     request: &SwitchoverRequest,
 ) -> Result<(), CtlError> {
-    let reply = switchover::send_request(context, cluster, view, request).await?;
+    let reply = send_request(context, cluster, view, request).await?;
     context.console.print_line(match reply.status {
         200 | 202 => reply.text,
         status => format!("{}: {} ({status})", request.title(), reply.text),
