@@ -8,7 +8,7 @@ use hathi_dcs::Member;
 use hathi_model::settings::EMULATED_VERSION;
 use hathi_rest::status::StatusDocument;
 use hathi_tasks::join_all;
-use serde_json::{Map, json};
+use serde_json::{Map, Value, json};
 
 /// `version`
 #[derive(Clone, Debug, clap::Args)]
@@ -39,16 +39,16 @@ pub async fn run(context: &Context<'_>, arguments: &VersionArguments) -> Result<
     });
 
     let answers = members.map(|(group, member)| async move {
-        let answer = fetch_versions(context, member).await;
-        (group, member, answer)
+        let answer = fetch_status(context, member).await.map_err(|error| error.why);
+        (group, member, answer.and_then(describe))
     });
     let mut outcome = Outcome::Done;
     let mut documents = Map::new();
     for (group, member, answer) in join_all(answers).await {
         let document = match answer {
-            Ok(versions) => {
-                console.print_line(format!("{}: {}", member.name, versions.text()));
-                json!({ "patroni": versions.patroni, "server_version": versions.postgresql })
+            Ok((text, document)) => {
+                console.print_line(format!("{}: {text}", member.name));
+                document
             }
             Err(why) => {
                 console.print_line(format!("{}: failed to get version: {why}", member.name));
@@ -64,28 +64,12 @@ pub async fn run(context: &Context<'_>, arguments: &VersionArguments) -> Result<
     Ok(outcome)
 }
 
-/// The versions of one member.
-struct MemberVersions {
-    patroni: String,
-    /// As PostgreSQL counts it: 160004. `None` while it does not run.
-    postgresql: Option<u32>,
-}
-
-impl MemberVersions {
-    fn of(status: StatusDocument) -> Option<Self> {
-        Some(Self { patroni: status.patroni?.version?, postgresql: status.server_version })
-    }
-
-    /// Returns `Patroni 4.1.5 PostgreSQL 16.4`.
-    fn text(&self) -> String {
-        let postgresql = self.postgresql.map(|version| format!(" {}", format_version(version)));
-        format!("Patroni {}{}", self.patroni, postgresql.unwrap_or_default())
-    }
-}
-
-async fn fetch_versions(context: &Context<'_>, member: &Member) -> Result<MemberVersions, String> {
-    let status = fetch_status(context, member).await.map_err(|error| error.why)?;
-    MemberVersions::of(status).ok_or_else(|| "the answer names no version".to_owned())
+/// Returns the versions of a member as `Patroni 4.1.5 PostgreSQL 16.4`, and for `--json`.
+fn describe(status: StatusDocument) -> Result<(String, Value), String> {
+    let patroni = status.patroni.and_then(|it| it.version).ok_or("the answer names no version")?;
+    let postgresql = status.server_version.map(|version| format!(" {}", format_version(version)));
+    let text = format!("Patroni {patroni}{}", postgresql.unwrap_or_default());
+    Ok((text, json!({ "patroni": patroni, "server_version": status.server_version })))
 }
 
 #[cfg(test)]
@@ -102,11 +86,8 @@ mod tests {
         ] {
             let status =
                 json!({ "patroni": {"version": "4.1.5"}, "server_version": server_version });
-            assert_eq!(
-                MemberVersions::of(serde_json::from_value(status).unwrap()).unwrap().text(),
-                expected
-            );
+            assert_eq!(describe(serde_json::from_value(status).unwrap()).unwrap().0, expected);
         }
-        assert!(MemberVersions::of(StatusDocument::default()).is_none());
+        assert!(describe(StatusDocument::default()).is_err());
     }
 }
