@@ -22,8 +22,6 @@ const STREAM_LIMIT: Duration = Duration::from_secs(30);
 /// `demote-cluster`
 #[derive(Clone, Debug, clap::Args)]
 pub struct DemoteClusterArguments {
-    /// Name of the cluster [default: scope of the configuration]
-    cluster_name: Option<String>,
     /// Address of the remote node
     #[arg(long)]
     host: Option<String>,
@@ -39,15 +37,11 @@ pub struct DemoteClusterArguments {
     /// Stop writes also if the remote node cannot be followed now
     #[arg(long)]
     no_source_check: bool,
-    /// Give up waiting after so many seconds; the change is stored and goes on
-    #[arg(long, value_name = "SECONDS", default_value_t = 600.0)]
-    timeout: f64,
-    /// Do not ask for confirmation
-    #[arg(long)]
-    force: bool,
+    #[command(flatten)]
+    common: PromoteClusterArguments,
 }
 
-/// `promote-cluster`
+/// `promote-cluster`, and what `demote-cluster` shares with it
 #[derive(Clone, Debug, clap::Args)]
 pub struct PromoteClusterArguments {
     /// Name of the cluster [default: scope of the configuration]
@@ -71,9 +65,7 @@ struct RoleChange<'a> {
     role: Role,
     /// The new value of `standby_cluster`.
     standby_cluster: Value,
-    cluster_name: Option<&'a str>,
-    timeout: f64,
-    force: bool,
+    arguments: &'a PromoteClusterArguments,
     is_checked: bool,
 }
 
@@ -100,9 +92,7 @@ pub async fn demote(
         operation: PlannedOperation::ClusterDemotion,
         role: Role::StandbyLeader,
         standby_cluster: Value::Object(section),
-        cluster_name: arguments.cluster_name.as_deref(),
-        timeout: arguments.timeout,
-        force: arguments.force,
+        arguments: &arguments.common,
         is_checked: !arguments.no_source_check,
     };
     change_role(context, &change).await
@@ -119,9 +109,7 @@ pub async fn promote(
         operation: PlannedOperation::ClusterPromotion,
         role: Role::Primary,
         standby_cluster: Value::Null,
-        cluster_name: arguments.cluster_name.as_deref(),
-        timeout: arguments.timeout,
-        force: arguments.force,
+        arguments,
         is_checked: true,
     };
     change_role(context, &change).await
@@ -130,8 +118,10 @@ pub async fn promote(
 /// Stores the change, and waits until the leader has its new role.
 async fn change_role(context: &Context<'_>, change: &RoleChange<'_>) -> Result<Outcome, CtlError> {
     let (console, verb, noun) = (context.console, change.verb, change.noun);
+    let arguments = change.arguments;
     context.require_named_group()?;
-    let cluster = context.connect(&context.cluster_name(change.cluster_name)?).await?;
+    let cluster =
+        context.connect(&context.cluster_name(arguments.cluster_name.as_deref())?).await?;
     let name = &cluster.name;
     let view = cluster.load_view().await?;
     let Some(leader) = view.leader_member() else {
@@ -143,9 +133,9 @@ async fn change_role(context: &Context<'_>, change: &RoleChange<'_>) -> Result<O
     }
     console.print_line("Current cluster topology");
     cluster_table::print_pretty(console, &cluster.with_view(&view));
-    plan::print_plan(context, &view, change.operation, change.force).await;
+    plan::print_plan(context, &view, change.operation, arguments.force).await;
     let question = format!("Are you sure you want to {verb} {name} cluster?");
-    console.require_consent(change.force, &question, &format!("Aborted cluster {noun}")).await?;
+    console.require_consent(arguments.force, &question, &format!("Aborted cluster {noun}")).await?;
     let patch = Map::from_iter([("standby_cluster".to_owned(), change.standby_cluster.clone())]);
     let after = view.config.as_ref().and_then(|config| apply_patch(&config.value, &patch));
     if let Some(after) = after.filter(|_| change.is_checked) {
@@ -179,7 +169,7 @@ async fn wait_for_role(
     change: &RoleChange<'_>,
     old_leader: &MemberName,
 ) -> Result<Outcome, CtlError> {
-    let limit = Duration::try_from_secs_f64(change.timeout).unwrap_or(Duration::MAX);
+    let limit = Duration::try_from_secs_f64(change.arguments.timeout).unwrap_or(Duration::MAX);
     let is_demotion = change.role == Role::StandbyLeader;
     let mut last_printed_at: Option<Instant> = None;
     let mut has_role_since: Option<Instant> = None;
