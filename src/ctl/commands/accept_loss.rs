@@ -31,8 +31,7 @@ pub async fn run(
     context: &Context<'_>,
     arguments: &AcceptLossArguments,
 ) -> Result<Outcome, CtlError> {
-    let cluster =
-        context.connect(&context.cluster_name(arguments.cluster_name.as_deref())?).await?;
+    let cluster = super::connect(context, arguments.cluster_name.as_deref()).await?;
     match (&arguments.slot, arguments.archive) {
         (Some(name), false) => accept_slot(context, &cluster, name).await,
         (None, _) | (_, true) => accept_archive_gap(context, &cluster).await,
@@ -45,7 +44,7 @@ async fn accept_archive_gap(context: &Context<'_>, cluster: &Cluster) -> Result<
         context.console.print_line("No gap in the archive is reported; nothing was changed");
         return Ok(Outcome::Done);
     };
-    if !end_gap(&*cluster.dcs, &gap, cluster.deadline()).await.map_err(to_ctl_error)? {
+    if !end_gap(&*cluster.dcs, &gap, cluster.deadline()).await.map_err(super::update_error)? {
         let why = "another gap was found meanwhile: see `hathi ctl doctor`; nothing was changed";
         return Err(CtlError::refused(why));
     }
@@ -54,13 +53,6 @@ async fn accept_archive_gap(context: &Context<'_>, cluster: &Cluster) -> Result<
         gap.files()
     ));
     Ok(Outcome::Done)
-}
-
-fn to_ctl_error(error: UpdateError) -> CtlError {
-    match error {
-        UpdateError::Dcs(error) => error.into(),
-        refusal => CtlError::refused(refusal.to_string()),
-    }
 }
 
 /// Records the operator's consent, and waits until the leader has the slot. The leader keeps a usable slot, so the
@@ -75,7 +67,7 @@ async fn accept_slot(
         all.logical_slots.insert(name.to_owned(), SlotCondition::Accepted);
         Ok(dynamic_settings::timing(view).loop_wait_ms())
     });
-    let loop_wait_ms = accepted.await.map_err(to_ctl_error)?;
+    let loop_wait_ms = accepted.await.map_err(super::update_error)?;
     // The leader creates a declared slot, and forgets one that a consumer had created.
     let has_slot = async || {
         let view = cluster.load_view().await.ok()?;

@@ -59,8 +59,7 @@ pub struct BackupArguments {
 
 /// Runs the command.
 pub async fn run(context: &Context<'_>, arguments: &BackupArguments) -> Result<Outcome, CtlError> {
-    let cluster =
-        context.connect(&context.cluster_name(arguments.cluster_name.as_deref())?).await?;
+    let cluster = super::connect(context, arguments.cluster_name.as_deref()).await?;
     let (console, groups, verifies) =
         (context.console, cluster.load_groups().await?, arguments.verify);
     let clusters = context.connect_to_groups(&cluster, &groups)?;
@@ -120,9 +119,7 @@ async fn show_restore_point(
     groups: &Groups,
     taken: &[String],
 ) -> Result<Outcome, CtlError> {
-    let refusal = |why: BackupError| CtlError::refused(why.into_line());
-    let local =
-        if groups.is_all { context.load_repository(cluster).await.map_err(refusal)? } else { None };
+    let local = if groups.is_all { context.load_repository(cluster).await? } else { None };
     let Some((repository, major, settings)) = local else { return Ok(Outcome::Done) };
     let sources = Vec::from_iter(groups.views.iter().enumerate().map(|(at, (group, view))| {
         (
@@ -135,10 +132,10 @@ async fn show_restore_point(
     let search = async |wait: &mut Wait| {
         let found = repository::find_restore_point(&sources, &settings).await?;
         let time = found.filter(|it| it.ranges.iter().all(Option::is_some)).map(|it| it.point.0);
-        Ok((time.is_some() || taken.is_empty() || wait.is_over()).then_some(time))
+        Ok::<_, BackupError>((time.is_some() || taken.is_empty() || wait.is_over()).then_some(time))
     };
     let wait = Wait::every(SEARCH_INTERVAL).at_most(Duration::from_millis(limit_ms));
-    let time = wait.until(search).await.map_err(refusal)?;
+    let time = wait.until(search).await?;
     context.console.set_json_field("restore_point", json!(time));
     context.console.print_line(match time {
         Some(time) => format!("The last restore point of all groups is of {}.", format_time(time)),
@@ -149,10 +146,7 @@ async fn show_restore_point(
 
 fn report(console: &Console, cluster: &Cluster, result: &BackupResult) -> Result<(), CtlError> {
     let (member, noun) = (&result.run.member, result.run.noun());
-    console.set_json_field(
-        &cluster.json_field(noun),
-        serde_json::to_value(result).unwrap_or_default(),
-    );
+    console.set_json_field(&cluster.json_field(noun), json!(result));
     if let Some(why) = describe_failure(result) {
         let when = if result.run.is_verification() { " after the next backup" } else { "" };
         return Err(CtlError::refused(format!(
@@ -189,10 +183,7 @@ async fn list(
     let (console, backups) = (context.console, Backups::of(view));
     Table { title: cluster.group.map(|_| cluster.label()), ..table(&backups) }
         .print(console, Format::Pretty);
-    console.set_json_field(
-        &cluster.json_field("backups"),
-        serde_json::to_value(&backups).unwrap_or_default(),
-    );
+    console.set_json_field(&cluster.json_field("backups"), json!(backups));
     backups
         .verification
         .iter()
@@ -208,14 +199,10 @@ async fn list(
             lag.unarchived_age_seconds,
         );
     }
-    let refusal = |why: BackupError| CtlError::refused(why.into_line());
-    let Some((repository, major, _)) = context.load_repository(cluster).await.map_err(refusal)?
-    else {
+    let Some((repository, major, _)) = context.load_repository(cluster).await? else {
         return Ok(Outcome::Done);
     };
-    let ranges = repository::find_ranges(&repository, &Wanted::present(view, major))
-        .await
-        .map_err(refusal)?;
+    let ranges = repository::find_ranges(&repository, &Wanted::present(view, major)).await?;
     let (location, mut restorable) = (&repository.location, Vec::new());
     for joined in ranges.chunk_by(|a, b| a.end == b.end) {
         let Some((first, last)) = joined.first().zip(joined.last()) else { continue };

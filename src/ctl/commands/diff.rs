@@ -19,8 +19,7 @@ pub struct DiffArguments {
 
 /// Runs the command. It exits with 1 if a difference would do harm, or if a member is unknown.
 pub async fn run(context: &Context<'_>, arguments: &DiffArguments) -> Result<Outcome, CtlError> {
-    let cluster =
-        context.connect(&context.cluster_name(arguments.cluster_name.as_deref())?).await?;
+    let cluster = super::connect(context, arguments.cluster_name.as_deref()).await?;
     let (mut documents, mut has_finding) = (Vec::new(), false);
     for (group, view) in &cluster.load_groups().await?.views {
         let print = |line: &str| context.console.print_line(line_about(*group, line));

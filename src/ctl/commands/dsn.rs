@@ -29,8 +29,7 @@ pub async fn run(context: &Context<'_>, arguments: &DsnArguments) -> Result<Outc
     if arguments.role.is_some() && arguments.member.is_some() {
         return Err(CtlError::refused("--role and --member are mutually exclusive options"));
     }
-    let cluster =
-        context.connect(&context.cluster_name(arguments.cluster_name.as_deref())?).await?;
+    let cluster = super::connect(context, arguments.cluster_name.as_deref()).await?;
     let groups = cluster.load_groups().await?;
     if let Some(driver) = arguments.driver {
         return print_connection_string(context, &cluster, &groups.first().1, driver);

@@ -55,8 +55,7 @@ pub async fn run(
     context: &Context<'_>,
     arguments: &EditConfigArguments,
 ) -> Result<Outcome, CtlError> {
-    let cluster =
-        context.connect(&context.cluster_name(arguments.cluster_name.as_deref())?).await?;
+    let cluster = super::connect(context, arguments.cluster_name.as_deref()).await?;
     let view = cluster.load_view().await?;
     let mut stored = stored_config(&cluster, view.clone(), arguments.replace.is_some())?;
     let mut before = stored.value.clone();

@@ -55,11 +55,8 @@ impl Health {
 /// Runs the command. Its exit code is its result, also if the cluster cannot be read.
 pub async fn run(context: &Context<'_>, arguments: &HealthArguments) -> Result<Outcome, CtlError> {
     let console = context.console;
-    let read = async {
-        let name = context.cluster_name(arguments.cluster_name.as_deref())?;
-        let cluster = context.connect(&name).await?;
-        cluster.load_groups().await
-    };
+    let name = arguments.cluster_name.as_deref();
+    let read = async { super::connect(context, name).await?.load_groups().await };
     let (health, findings) = match read.await {
         Ok(groups) => report(context, &groups).await,
         Err(CtlError::Aborted) => return Err(CtlError::Aborted),

@@ -19,8 +19,7 @@ pub struct HistoryArguments {
 
 /// Runs the command.
 pub async fn run(context: &Context<'_>, arguments: &HistoryArguments) -> Result<Outcome, CtlError> {
-    let cluster =
-        context.connect(&context.cluster_name(arguments.cluster_name.as_deref())?).await?;
+    let cluster = super::connect(context, arguments.cluster_name.as_deref()).await?;
     let history = cluster.load_view().await?.history;
     table(&history, arguments.format).print(context.console, arguments.format);
     context

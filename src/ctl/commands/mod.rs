@@ -32,8 +32,10 @@ mod version;
 mod wait;
 
 use crate::CtlFiles;
-use crate::connection::Context;
+use crate::connection::{Cluster, Context};
 use crate::outcome::{CtlError, Outcome};
+use hathi_model::operation::UpdateError;
+use hathi_postgres::repository::BackupError;
 use hathi_secret::RotationKind;
 use std::path::PathBuf;
 
@@ -209,5 +211,23 @@ impl CtlCommand {
             (Err(CtlError::NeedsGroup(_)), Some(refusal)) => Err(refusal),
             (result, _) => result,
         }
+    }
+}
+
+/// Connects to the cluster with this name, by default to that of the configuration.
+async fn connect(context: &Context<'_>, name: Option<&str>) -> Result<Cluster, CtlError> {
+    context.connect(&context.cluster_name(name)?).await
+}
+
+fn update_error(error: UpdateError) -> CtlError {
+    match error {
+        UpdateError::Dcs(error) => error.into(),
+        refusal => CtlError::refused(refusal.to_string()),
+    }
+}
+
+impl From<BackupError> for CtlError {
+    fn from(error: BackupError) -> Self {
+        Self::refused(error.into_line())
     }
 }

@@ -41,8 +41,7 @@ pub async fn run(
     pause: bool,
     force: bool,
 ) -> Result<Outcome, CtlError> {
-    let cluster =
-        context.connect(&context.cluster_name(arguments.cluster_name.as_deref())?).await?;
+    let cluster = super::connect(context, arguments.cluster_name.as_deref()).await?;
     let view = cluster.load_view().await?;
     if dynamic_settings::is_paused(&view) == pause {
         let text = if pause { "Cluster is already paused" } else { "Cluster is not paused" };

@@ -90,8 +90,7 @@ pub async fn run(context: &Context<'_>, arguments: &QueryArguments) -> Result<Ou
         dbname: arguments.dbname.clone(),
         fallback_application_name: "Patroni ctl".to_owned(),
     };
-    let cluster =
-        context.connect(&context.cluster_name(arguments.cluster_name.as_deref())?).await?;
+    let cluster = super::connect(context, arguments.cluster_name.as_deref()).await?;
     let query = Query { context, arguments, cluster, parameters, login, sql };
     let Some(pause) = pause else { return query.run_once().await };
     loop {

@@ -113,8 +113,7 @@ pub async fn run(context: &Context<'_>, arguments: &RestoreArguments) -> Result<
                 target: target.clone().unwrap_or_default(),
                 formation: None,
             };
-            let checked = request.check_archive(context, &driver, &view).await;
-            checked.map_err(|why| CtlError::refused(why.into_line()))?;
+            request.check_archive(context, &driver, &view).await?;
             let Some(id) = driver.begin(&request).await? else { return Ok(Outcome::Done) };
             id
         }
@@ -442,10 +441,7 @@ async fn watch(driver: &Driver<'_>, id: &str) -> Result<Outcome, CtlError> {
     for (name, places) in old_data(&restore) {
         console.print_line(format!("  on {name}: rm -r {places}"));
     }
-    console.set_json_field(
-        &cluster.json_field("restore"),
-        serde_json::to_value(&restore).unwrap_or_default(),
-    );
+    console.set_json_field(&cluster.json_field("restore"), serde_json::json!(restore));
     Ok(outcome)
 }
 

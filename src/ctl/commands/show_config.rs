@@ -17,8 +17,7 @@ pub async fn run(
     context: &Context<'_>,
     arguments: &ShowConfigArguments,
 ) -> Result<Outcome, CtlError> {
-    let cluster =
-        context.connect(&context.cluster_name(arguments.cluster_name.as_deref())?).await?;
+    let cluster = super::connect(context, arguments.cluster_name.as_deref()).await?;
     let view = cluster.load_view().await?;
     if view.unreadable_config.is_some() {
         return Err(CtlError::refused(format!(

@@ -120,8 +120,7 @@ async fn change_role(context: &Context<'_>, change: &RoleChange<'_>) -> Result<O
     let (console, verb, noun) = (context.console, change.verb, change.noun);
     let arguments = change.arguments;
     context.require_named_group()?;
-    let cluster =
-        context.connect(&context.cluster_name(arguments.cluster_name.as_deref())?).await?;
+    let cluster = super::connect(context, arguments.cluster_name.as_deref()).await?;
     let name = &cluster.name;
     let view = cluster.load_view().await?;
     let Some(leader) = view.leader_member() else {

@@ -82,7 +82,7 @@ async fn change_leader(
     if options.candidate.is_some() && options.site.is_some() {
         return Err(CtlError::refused("--candidate and --site are mutually exclusive options"));
     }
-    let cluster = context.connect(&context.cluster_name(options.cluster_name.as_deref())?).await?;
+    let cluster = super::connect(context, options.cluster_name.as_deref()).await?;
     let groups = cluster.load_groups().await?;
     console.print_line("Current cluster topology");
     cluster_table::print_pretty(console, &groups);

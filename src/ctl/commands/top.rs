@@ -44,8 +44,7 @@ pub async fn run(context: &Context<'_>, arguments: &TopArguments) -> Result<Outc
         let text = "top draws on a terminal, and there is none: use `list -w 2`";
         return Err(CtlError::Usage(text.to_owned()));
     }
-    let cluster =
-        context.connect(&context.cluster_name(arguments.cluster_name.as_deref())?).await?;
+    let cluster = super::connect(context, arguments.cluster_name.as_deref()).await?;
     let mut state = TopState::new(&cluster.label(), cluster.load_view().await?);
     let began = Instant::now();
     let mut views = pin!(watch_views(&cluster));

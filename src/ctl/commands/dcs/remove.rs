@@ -60,10 +60,7 @@ async fn change_removals(
     let changed = Operations::update(&*cluster.dcs, cluster.deadline(), |all, view| {
         change(all, view).map_err(UpdateError::Refused)
     });
-    changed.await.map_err(|error| match error {
-        UpdateError::Dcs(error) => error.into(),
-        refusal => CtlError::refused(refusal.to_string()),
-    })
+    changed.await.map_err(crate::commands::update_error)
 }
 
 /// Lowers the count and the strictness that hathi has chosen. It follows the removal, because before it the leader would

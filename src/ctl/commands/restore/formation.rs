@@ -41,8 +41,7 @@ pub async fn run(
     if earlier.is_none() {
         let request =
             RestoreRequest { arguments, target: target.unwrap_or_default(), formation: None };
-        let planned = plan(context, driver, groups, &request).await;
-        requests = planned.map_err(|why| CtlError::refused(why.into_line()))?;
+        requests = plan(context, driver, groups, &request).await?;
         let is_same =
             |last: &Restore| requests.iter().all(|it| it.target.point == last.target.point);
         earlier = Restore::last(view).filter(|last| is_same(last) && !arguments.again);
