@@ -1,7 +1,7 @@
 //! One configuration document: its values as JSON, and the origin of each.
 
 use super::Origin;
-use super::yaml::{YamlNode, YamlValue};
+use super::yaml::{MapEntry, YamlNode, YamlValue};
 use serde_json::{Map, Number, Value};
 use std::collections::HashMap;
 
@@ -66,13 +66,14 @@ impl Origins {
 impl Document {
     /// Merges the mapping of a file over the present values.
     pub fn merge_file(&mut self, file: &str, root: &YamlNode) {
-        let mut over = Map::new();
-        if let Value::Object(map) = value_of(root) {
-            over = map;
-        }
         self.origins.otherwise = Some(Origin::WholeFile(file.to_owned()));
-        record_lines(&mut self.origins, file, "", root);
-        merge(&mut self.values, over);
+        walk("", root, &mut |path, node, entry| {
+            let line = entry.map_or(node.line, |entry| entry.line);
+            self.origins.set(path, Origin::File { file: file.to_owned(), line });
+        });
+        if let Value::Object(over) = value_of(root) {
+            merge(&mut self.values, over);
+        }
     }
 
     /// Merges the value of one variable over the present values.
@@ -131,27 +132,26 @@ pub(super) fn value_of(node: &YamlNode) -> Value {
     }
 }
 
-fn record_lines(origins: &mut Origins, file: &str, path: &str, node: &YamlNode) {
-    let mut note = |path: String, line: usize, node: &YamlNode| {
-        origins.set(&path, Origin::File { file: file.to_owned(), line });
-        record_lines(origins, file, &path, node);
+/// Visits everything below `node` in the order of the text: its path, its value, and its entry unless it is an item of
+/// a list.
+pub(super) fn walk(
+    path: &str,
+    node: &YamlNode,
+    visit: &mut dyn FnMut(&str, &YamlNode, Option<&MapEntry>),
+) {
+    let mut enter = |key: &str, node: &YamlNode, entry: Option<&MapEntry>| {
+        let path = join(path, key);
+        visit(&path, node, entry);
+        walk(&path, node, visit);
     };
     match &node.kind {
-        YamlValue::Map(map) => {
-            for entry in map {
-                note(join(path, &entry.key), entry.line, &entry.value);
-            }
-        }
+        YamlValue::Map(map) => map.iter().for_each(|it| enter(&it.key, &it.value, Some(it))),
         YamlValue::List(list) => {
-            for (index, node) in list.iter().enumerate() {
-                note(join(path, &index.to_string()), node.line, node);
+            for (index, item) in list.iter().enumerate() {
+                enter(&index.to_string(), item, None);
             }
         }
-        YamlValue::Null
-        | YamlValue::Bool(_)
-        | YamlValue::Int(_)
-        | YamlValue::Float(_)
-        | YamlValue::Text(_) => {}
+        _ => {}
     }
 }
 
