@@ -125,7 +125,7 @@ pub fn effective_values(
     };
     let own = file.get(POSTGRESQL).and_then(Value::as_object).unwrap_or(&empty);
     let unused = keys::dynamic().unused(dynamic);
-    for (path, value) in leaves(dynamic, &unused) {
+    for (path, value) in leaves("", dynamic, &unused) {
         // The value of the file replaces the whole dynamic one.
         let is_replaced =
             key_of_postgresql(&path).is_some_and(|key| key != "use_slots" && own.contains_key(key));
@@ -134,7 +134,7 @@ pub fn effective_values(
         }
     }
     let unused = keys::local().unused(file);
-    for (path, value) in leaves(file, &unused) {
+    for (path, value) in leaves("", file, &unused) {
         if !is_parameter(&path) && !path.starts_with("bootstrap.dcs") {
             put(&path, value, origins.of(&path));
         }
@@ -232,29 +232,25 @@ fn is_same(one: &Value, other: &Value) -> bool {
     is_text || boolean(one).is_some_and(|it| boolean(other) == Some(it))
 }
 
-/// Lists the values below the mappings of a document, without null and without what stands at or below the
+/// Lists the values below the mapping at `at`, without null and without what stands at or below the
 /// `unused` paths.
-fn leaves<'a>(document: &'a Map<String, Value>, unused: &[String]) -> Vec<(String, &'a Value)> {
-    fn collect<'a>(
-        at: &str,
-        map: &'a Map<String, Value>,
-        unused: &[String],
-        collected: &mut Vec<(String, &'a Value)>,
-    ) {
-        for (key, value) in map {
-            let path = join(at, key);
-            match value {
-                _ if unused.contains(&path) => {}
-                Value::Null => {}
-                Value::Object(inner) if !inner.is_empty() => {
-                    collect(&path, inner, unused, collected)
-                }
-                value => collected.push((path, value)),
+fn leaves<'a>(
+    at: &str,
+    map: &'a Map<String, Value>,
+    unused: &[String],
+) -> Vec<(String, &'a Value)> {
+    let mut collected = Vec::new();
+    for (key, value) in map {
+        let path = join(at, key);
+        match value {
+            _ if unused.contains(&path) => {}
+            Value::Null => {}
+            Value::Object(inner) if !inner.is_empty() => {
+                collected.extend(leaves(&path, inner, unused))
             }
+            value => collected.push((path, value)),
         }
     }
-    let mut collected = Vec::new();
-    collect("", document, unused, &mut collected);
     collected
 }
 

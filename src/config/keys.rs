@@ -129,70 +129,60 @@ impl KnownKeys {
 
     /// Adds a warning for each unknown key. `base` is the path of the document in its file.
     pub fn check(&self, findings: &IssueCollector<'_>, base: &str, values: &Map<String, Value>) {
-        self.level(base, &[], values, &mut |path, fault| match fault {
-            KeyFault::Misplaced => findings.warn(path, self.misplaced),
-            KeyFault::Misspelt(word) => {
-                findings.warn(path, format!("unknown key, ignored; did you mean {word}?"));
-            }
-            KeyFault::Unknown => findings.warn(path, "unknown key, ignored"),
-            KeyFault::Ineffective(why) => findings.warn(path, format!("has no effect: {why}")),
-        });
+        for (path, fault) in self.faults(&[], values) {
+            let text = match fault {
+                KeyFault::Misplaced => self.misplaced.to_owned(),
+                KeyFault::Misspelt(word) => format!("unknown key, ignored; did you mean {word}?"),
+                KeyFault::Unknown => "unknown key, ignored".to_owned(),
+                KeyFault::Ineffective(why) => format!("has no effect: {why}"),
+            };
+            findings.warn(&join(base, &path), text);
+        }
     }
 
     /// Returns the paths of the keys that resemble no known one. Another program may know them.
     pub fn foreign_keys(&self, values: &Map<String, Value>) -> Vec<String> {
-        let mut paths = Vec::new();
-        self.level("", &[], values, &mut |path, fault| {
-            if fault == KeyFault::Unknown {
-                paths.push(path.to_owned());
-            }
-        });
-        paths
+        let faults = self.faults(&[], values).into_iter();
+        faults.filter(|(_, fault)| *fault == KeyFault::Unknown).map(|(path, _)| path).collect()
     }
 
     /// Returns the paths of the keys that change nothing in this document.
     pub fn unused(&self, values: &Map<String, Value>) -> Vec<String> {
-        let mut paths = Vec::new();
-        self.level("", &[], values, &mut |path, _| paths.push(path.to_owned()));
-        paths
+        self.faults(&[], values).into_iter().map(|(path, _)| path).collect()
     }
 
-    fn level(
-        &self,
-        base: &str,
-        at: &[&str],
-        map: &Map<String, Value>,
-        report: &mut dyn FnMut(&str, KeyFault),
-    ) {
+    /// Lists what is wrong with the keys in and below the mapping that stands at `at`, each with its path.
+    fn faults(&self, at: &[&str], map: &Map<String, Value>) -> Vec<(String, KeyFault)> {
+        let mut faults = Vec::new();
         let here = next_words(&self.here, at);
         let elsewhere = next_words(&self.elsewhere, at);
         for (key, value) in map {
-            let path = at.iter().fold(base.to_owned(), |path, part| join(&path, part));
-            let path = join(&path, key);
+            let inner: Vec<&str> = at.iter().copied().chain([key.as_str()]).collect();
+            let path = inner.join(".");
             if here.contains(&key.as_str()) {
-                let inner: Vec<&str> = at.iter().copied().chain([key.as_str()]).collect();
-                if let Some(why) = ineffective(&inner, value) {
-                    report(&path, KeyFault::Ineffective(why));
-                }
+                faults.extend(
+                    ineffective(&path, value).map(|why| (path, KeyFault::Ineffective(why))),
+                );
                 let open = next_words(&self.here, &inner).contains(&"**");
                 if let (Value::Object(map), false) = (value, open) {
-                    self.level(base, &inner, map, report);
+                    faults.extend(self.faults(&inner, map));
                 }
             } else if method_section(at, map, key) {
                 // The section of a method may contain any key.
             } else if elsewhere.contains(&key.as_str()) {
-                report(&path, KeyFault::Misplaced);
+                faults.push((path, KeyFault::Misplaced));
             } else {
                 let near = nearest(key, &here).or_else(|| nearest(key, &elsewhere));
-                report(&path, near.map_or(KeyFault::Unknown, KeyFault::Misspelt));
+                faults.push((path, near.map_or(KeyFault::Unknown, KeyFault::Misspelt)));
             }
         }
+        faults
     }
 }
 
 /// The reason why this key has no effect, if its value asks for one.
-fn ineffective(path: &[&str], value: &Value) -> Option<&'static str> {
-    let known = INEFFECTIVE.iter().find(|known| known.path.split('.').eq(path.iter().copied()))?;
+fn ineffective(path: &str, value: &Value) -> Option<&'static str> {
+    let known = INEFFECTIVE.iter().find(|known| known.path == path)?;
     let asks = !value.is_null() && !python_text(value).eq_ignore_ascii_case(known.default);
     asks.then_some(known.why)
 }
