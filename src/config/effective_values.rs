@@ -58,6 +58,13 @@ impl EffectiveValue {
         Self { value: masked(&path, value), path, origin, configured: None, overrides: None }
     }
 
+    /// Notes what the origin says, if that differs from the value in force.
+    fn given_as(path: String, used: &Value, given: Option<(&Value, Option<Origin>)>) -> Self {
+        let (given, origin) = given.unzip();
+        let configured = given.filter(|it| !is_same(it, used)).map(|it| masked(&path, it));
+        Self { configured, ..Self::new(path, used, origin.flatten()) }
+    }
+
     /// A parameter of PostgreSQL that is set outside of the agent's configuration. `None`: PostgreSQL's default.
     pub fn parameter(name: &str, value: Option<&str>, origin: Origin) -> Self {
         let path = join(&join(POSTGRESQL, PARAMETERS), name);
@@ -107,7 +114,7 @@ pub fn effective_values(
     let file = local.document.values.as_object().unwrap_or(&empty);
     let origins = &local.document.origins;
     let readings = effective::readings(&local.document, dynamic);
-    let mut collected = BTreeMap::new();
+    let mut collected = BTreeMap::<String, EffectiveValue>::new();
     let mut put = |path: &str, value: &Value, origin: Option<Origin>| {
         let newer = newer_name(path);
         let shown = newer.unwrap_or(path);
@@ -115,9 +122,7 @@ pub fn effective_values(
             Some(Value::Null) => defaults().find(|it| it.0 == shown).unwrap_or_default().1,
             reading => reading.unwrap_or(value).clone(),
         };
-        let configured = (!is_same(value, &used)).then(|| masked(shown, value));
-        let value =
-            EffectiveValue { configured, ..EffectiveValue::new(shown.into(), &used, origin) };
+        let value = EffectiveValue::given_as(shown.into(), &used, Some((value, origin)));
         // The older name of a key counts only if the newer one is absent.
         if newer.is_none() || !collected.contains_key(&value.path) {
             collected.insert(value.path.clone(), value);
@@ -139,23 +144,14 @@ pub fn effective_values(
             put(&path, value, origins.of(&path));
         }
     }
-    let has = |collected: &BTreeMap<String, EffectiveValue>, key: &str| {
-        collected.keys().any(|path| path == key || path.starts_with(&format!("{key}.")))
-    };
     for (path, value) in defaults() {
-        if !has(&collected, path) {
+        if !collected.keys().any(|key| key == path || key.starts_with(&format!("{path}."))) {
             collected.insert(path.to_owned(), EffectiveValue::new(path.to_owned(), &value, None));
         }
     }
     let (settings, _) = effective(local, dynamic);
     let mut in_force = |path: String, value: Value, given: Option<(&Value, Option<Origin>)>| {
-        let configured = given.as_ref().map(|(given, _)| *given);
-        let configured = configured.filter(|given| !is_same(given, &value));
-        let value = EffectiveValue {
-            configured: configured.map(|given| masked(&path, given)),
-            ..EffectiveValue::new(path, &value, given.and_then(|(_, origin)| origin))
-        };
-        collected.insert(value.path.clone(), value);
+        collected.insert(path.clone(), EffectiveValue::given_as(path, &value, given));
     };
     // Members correct times that do not fit together.
     let timing = settings.timing;
