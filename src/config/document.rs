@@ -155,6 +155,13 @@ pub(super) fn walk(
     }
 }
 
+/// Returns the value at a dotted path.
+pub(super) fn value_at<'a>(map: &'a Map<String, Value>, path: &str) -> Option<&'a Value> {
+    let mut parts = path.split('.');
+    let first = map.get(parts.next()?)?;
+    parts.try_fold(first, |value, key| value.get(key))
+}
+
 pub(super) fn join(path: &str, key: &str) -> String {
     if path.is_empty() { key.to_owned() } else { format!("{path}.{key}") }
 }

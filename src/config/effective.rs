@@ -69,9 +69,7 @@ pub(super) fn apply(
 
 fn settings(root: &Reader<'_>, local: &Reader<'_>) -> Settings {
     let postgresql = root.get("postgresql");
-    if postgresql.is_present() {
-        postgresql.map();
-    }
+    postgresql.map();
     let cluster = ClusterSettings::read(root);
     let mut settings = Settings {
         timing: cluster.requested_timing.within_patroni_limits(),

@@ -1,6 +1,6 @@
 //! Loads [`Local`] from a file, a directory or the environment.
 
-use super::document::{Document, value_of};
+use super::document::{Document, value_at, value_of};
 use super::environment::{
     CONFIGURATION_VARIABLE, apply as apply_environment, apply_consul_variables,
 };
@@ -55,14 +55,12 @@ pub fn load(
     compiled_stores: &[&str],
 ) -> Result<(Local, Vec<ConfigIssue>), ConfigError> {
     let (document, mut warnings) = read(path, environment)?;
-    let root = Value::Object(document.values);
+    let root = Value::Object(document.values.clone());
     let findings = IssueCollector::new(&document.origins);
     let reader = Reader::root(&findings, &root);
     let mut local = read_local(&reader, environment, compiled_stores);
     local.iter_mut().for_each(|local| local.document.values = root.clone());
-    if let Value::Object(values) = &root {
-        keys::local().check(&findings, "", values);
-    }
+    keys::local().check(&findings, "", &document.values);
     // Checks the first dynamic document of a new cluster together with the local section, because
     // its author reads the warnings now.
     let first = root.pointer("/bootstrap/dcs").and_then(Value::as_object).cloned();
@@ -113,16 +111,14 @@ pub struct NamedPaths {
 /// names none; its command will say why.
 pub fn named_paths(path: Option<&Path>, environment: &Environment) -> NamedPaths {
     let Ok((document, _)) = read_sources(path, environment) else { return NamedPaths::default() };
-    let at = |keys: &[(&str, &str)]| {
-        let values = keys
-            .iter()
-            .filter_map(|(section, key)| document.values.get(*section)?.get(*key)?.as_str());
+    let at = |paths: &[&str]| {
+        let values = paths.iter().filter_map(|path| value_at(&document.values, path)?.as_str());
         values.filter(|text| !text.is_empty()).map(PathBuf::from).collect()
     };
     NamedPaths {
-        postgres: at(&[("postgresql", "data_dir"), ("postgresql", "bin_dir")]),
+        postgres: at(&["postgresql.data_dir", "postgresql.bin_dir"]),
         read: secret_files::locations(document.values.clone(), environment),
-        written: at(&[("raft", "data_dir"), ("pgbouncer", "databases_file"), ("log", "dir")]),
+        written: at(&["raft.data_dir", "pgbouncer.databases_file", "log.dir"]),
     }
 }
 
@@ -146,7 +142,7 @@ pub fn load_witness(
     environment: &Environment,
 ) -> Result<(WitnessConfig, Vec<ConfigIssue>), ConfigError> {
     let (document, mut warnings) = read(path, environment)?;
-    let root = Value::Object(document.values);
+    let root = Value::Object(document.values.clone());
     let findings = IssueCollector::new(&document.origins);
     let reader = Reader::root(&findings, &root);
     let section = reader.get("raft");
@@ -166,9 +162,7 @@ pub fn load_witness(
         raft,
         log: log::read(&reader.get("log")),
     });
-    if let Value::Object(values) = &root {
-        keys::local().check(&findings, "", values);
-    }
+    keys::local().check(&findings, "", &document.values);
     let (witness, own) = findings.finish(witness)?;
     warnings.extend(own);
     warnings.extend(super::insecure_settings::of_witness(&witness.raft, &root, &document.origins));
@@ -192,12 +186,10 @@ pub fn load_program<T>(
     let environment = environment.iter().filter(of_systemd);
     let environment = environment.map(|(name, value)| (name.clone(), value.clone())).collect();
     let (document, mut warnings) = read(Some(path), &environment)?;
-    let root = Value::Object(document.values);
+    let root = Value::Object(document.values.clone());
     let findings = IssueCollector::new(&document.origins);
     let settings = read_settings(&Reader::root(&findings, &root));
-    if let Value::Object(values) = &root {
-        keys::of_program(own_keys, sections).check(&findings, "", values);
-    }
+    keys::of_program(own_keys, sections).check(&findings, "", &document.values);
     let (settings, own) = findings.finish(settings)?;
     warnings.extend(own);
     Ok((settings, warnings))
@@ -291,13 +283,9 @@ fn add_local_file(
     if yaml::parse(&text).is_ok_and(|root| value_of(&root).is_null()) {
         return Ok(Vec::new());
     }
-    let before = Value::Object(document.values.clone());
+    let before = document.values.clone();
     let warnings = add(document, &file.display().to_string(), &text)?;
-    let after = Value::Object(document.values.clone());
-    let is_changed = |key: &&&str| {
-        let pointer = format!("/{}", key.replace('.', "/"));
-        before.pointer(&pointer) != after.pointer(&pointer)
-    };
+    let is_changed = |key: &&&str| value_at(&before, key) != value_at(&document.values, key);
     MANAGED_KEYS.iter().find(is_changed).map_or(Ok(warnings), |key| {
         Err(file_error(&file, format!("{key} belongs in the node's own file, where hathi's commands change it; remove it here")))
     })

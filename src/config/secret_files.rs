@@ -4,7 +4,7 @@
 //! read again with the configuration, so a changed password needs only a reload. Those of the store are also
 //! read when they change.
 
-use super::document::{Document, join};
+use super::document::{Document, join, value_at};
 use super::{ConfigError, ConfigIssue, Origin, Secret};
 use crate::Environment;
 use serde_json::{Map, Value};
@@ -99,12 +99,6 @@ fn take_names(at: &str, map: &mut Map<String, Value>, references: &mut Vec<(Stri
             take_names(&join(at, key), inner, references);
         }
     }
-}
-
-fn value_at<'a>(map: &'a Map<String, Value>, path: &str) -> Option<&'a Value> {
-    let mut parts = path.split('.');
-    let first = map.get(parts.next()?)?;
-    parts.try_fold(first, |value, key| value.get(key))
 }
 
 fn join_file(directory: Option<&Path>, file: &str) -> PathBuf {
