@@ -205,7 +205,7 @@ pub(super) fn read_merged_section(dynamic: &Reader<'_>, local: &Reader<'_>) -> P
         };
         (settings != RoleSettings::default()).then_some((role, settings))
     };
-    let bin_name = pick("bin_name").entries();
+    let bin_name = pick("bin_name").text_entries();
     let mut rewind = tool_options(&pick("rewind"), Tool::Basebackup);
     remove_forbidden(&pick("rewind"), &mut rewind, &REWIND_FORBIDDEN);
     // In the older form, the presence of the user alone decides whether to rewind.
@@ -248,7 +248,7 @@ pub(super) fn read_merged_section(dynamic: &Reader<'_>, local: &Reader<'_>) -> P
         use_unix_socket_repl: pick("use_unix_socket_repl").flag(),
         krbsrvname: pick("krbsrvname").text(),
         database: pick("database").string(),
-        bin_name: bin_name.iter().filter_map(|(k, v)| Some((k.clone(), v.text()?))).collect(),
+        bin_name: bin_name.collect(),
         create_replica_methods,
         replica_methods,
         remote_replica_methods: ReplicaMethods::default(),

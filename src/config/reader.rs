@@ -175,6 +175,11 @@ impl<'a> Reader<'a> {
         map.keys().map(|key| (key.clone(), self.get(key))).filter(|(_, r)| r.is_present()).collect()
     }
 
+    /// The entries of a mapping that have a text.
+    pub(super) fn text_entries(&self) -> impl Iterator<Item = (String, String)> + use<'a> {
+        self.entries().into_iter().filter_map(|(key, value)| Some((key, value.text()?)))
+    }
+
     /// The items of a list; a single scalar is a list of one.
     pub fn items(&self) -> Vec<Self> {
         self.entry

@@ -3,7 +3,7 @@
 use super::{
     ConsulSection, EtcdSection, KubernetesSection, RaftSection, RedisSection, ZooKeeperSection,
 };
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 /// The DCS that this configuration selects.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -35,19 +35,14 @@ impl DcsSection {
     /// The files with certificates: those of the authorities, and this node's own.
     pub fn certificate_files(&self) -> (Option<&Path>, Option<&Path>) {
         let (authorities, own) = match self {
-            Self::Raft(raft) => (raft.cacert.as_ref(), raft.cert.as_ref()),
-            Self::Etcd(etcd) | Self::Etcd3(etcd) => (etcd.cacert.as_ref(), etcd.cert.as_ref()),
-            Self::Consul(consul) => (consul.cacert.as_ref(), consul.cert.as_ref()),
-            Self::ZooKeeper(zookeeper) => {
-                let tls = zookeeper.tls.as_ref();
-                (tls.and_then(|tls| tls.cacert.as_ref()), tls.and_then(|tls| tls.cert.as_ref()))
-            }
-            Self::Redis(redis) => {
-                let tls = redis.tls.as_ref();
-                (tls.and_then(|tls| tls.cacert.as_ref()), tls.and_then(|tls| tls.cert.as_ref()))
-            }
-            Self::Kubernetes(kubernetes) => (kubernetes.cacert.as_ref(), None),
+            Self::Raft(raft) => (&raft.cacert, &raft.cert),
+            Self::Etcd(etcd) | Self::Etcd3(etcd) => (&etcd.cacert, &etcd.cert),
+            Self::Consul(consul) => (&consul.cacert, &consul.cert),
+            Self::ZooKeeper(ZooKeeperSection { tls: Some(tls), .. }) => (&tls.cacert, &tls.cert),
+            Self::Redis(RedisSection { tls: Some(tls), .. }) => (&tls.cacert, &tls.cert),
+            Self::ZooKeeper(_) | Self::Redis(_) => (&None, &None),
+            Self::Kubernetes(kubernetes) => (&kubernetes.cacert, &None),
         };
-        (authorities.map(PathBuf::as_path), own.map(PathBuf::as_path))
+        (authorities.as_deref(), own.as_deref())
     }
 }

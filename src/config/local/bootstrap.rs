@@ -69,11 +69,7 @@ pub(crate) fn read(section: &Reader<'_>) -> Option<BootstrapSection> {
         },
     };
     let methods = section.map().into_iter().filter(|(_, value)| value.get("command").is_some());
-    let methods = methods.filter_map(|(name, _)| match &method {
-        // The issues of the bootstrap method are reported already.
-        BootstrapMethod::Custom(custom) if custom.name == name => Some(custom.clone()),
-        _ => custom_bootstrap(&name, &section.get(&name)),
-    });
+    let methods = methods.filter_map(|(name, _)| custom_bootstrap(&name, &section.get(&name)));
     let dcs = section.get("dcs").map();
     if let Err(why) = hathi_dcs::check_config(&dcs, None) {
         section.get("dcs").fail(why);

@@ -107,10 +107,7 @@ fn log_fields(format: &Reader<'_>) -> Vec<(String, String)> {
     let mut fields = Vec::new();
     for item in format.items() {
         match item.raw() {
-            Some(Value::Object(_)) => {
-                let pairs = item.entries().into_iter();
-                fields.extend(pairs.filter_map(|(name, to)| Some((name, to.text()?))));
-            }
+            Some(Value::Object(_)) => fields.extend(item.text_entries()),
             _ => fields.extend(item.text().map(|name| (name.clone(), name))),
         }
     }

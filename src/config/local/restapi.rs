@@ -112,10 +112,6 @@ fn first_address(listen: &Listen) -> Address {
 /// Reads the keys other than the two addresses.
 fn with_addresses(section: &Reader<'_>, listen: Listen, connect_address: Address) -> RestConfig {
     let seconds = |key: &str| Duration::from_secs(section.get(key).count().max(1).into());
-    let headers = |key: &str| -> Vec<(String, String)> {
-        let entries = section.get(key).entries();
-        entries.iter().filter_map(|(name, value)| Some((name.clone(), value.text()?))).collect()
-    };
     let tokens = [
         ("original", ServerTokens::Original),
         ("minimal", ServerTokens::Minimal),
@@ -134,8 +130,8 @@ fn with_addresses(section: &Reader<'_>, listen: Listen, connect_address: Address
         verify_client: verify_client(section),
         allowlist: section.get("allowlist").texts(),
         allowlist_include_members: section.get("allowlist_include_members").flag(),
-        http_extra_headers: headers("http_extra_headers"),
-        https_extra_headers: headers("https_extra_headers"),
+        http_extra_headers: section.get("http_extra_headers").text_entries().collect(),
+        https_extra_headers: section.get("https_extra_headers").text_entries().collect(),
         server_tokens: section.get("server_tokens").choice(&tokens),
         request_queue_size: section.get("request_queue_size").count(),
         handshake_timeout: seconds("handshake_timeout"),

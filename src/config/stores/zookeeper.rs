@@ -29,9 +29,7 @@ pub(super) fn zookeeper(section: &Reader<'_>) -> Option<ZooKeeperSection> {
         );
         return None;
     }
-    let auth = auth_data.entries().into_iter().filter_map(|(scheme, credential)| {
-        credential.text().map(|text| (scheme, Secret::new(text)))
-    });
+    let auth = auth_data.text_entries().map(|(scheme, text)| (scheme, Secret::new(text)));
     Some(ZooKeeperSection {
         tls: section.get("use_ssl").flag().then(|| tls(section)),
         auth_data: auth.collect(),
