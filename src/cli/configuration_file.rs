@@ -13,9 +13,6 @@ use std::path::Path;
 
 /// Stands where only the operator knows the value, as in Patroni's files.
 pub const PLACEHOLDER: &str = "#FIXME";
-/// The sections of other stores than the embedded one.
-const OTHER_STORES: [&str; 7] =
-    ["consul", "etcd", "etcd3", "exhibitor", "kubernetes", "redis", "zookeeper"];
 /// An address for documentation (RFC 5737). No packet is sent there.
 const DOCUMENTATION_ADDRESS: &str = "198.51.100.1:9";
 
@@ -89,7 +86,10 @@ pub fn document(
     });
     let citus = from_environment.get("citus").cloned().unwrap_or_default();
     let mut etcd3 = Value::Null;
-    if from_environment.keys().any(|key| OTHER_STORES.contains(&key.as_str())) {
+    if from_environment
+        .keys()
+        .any(|key| key != "raft" && config::DCS_SECTIONS.contains(&key.as_str()))
+    {
         raft = Value::Null;
     } else if !citus.is_null() {
         (raft, etcd3) = (Value::Null, json!({"hosts": PLACEHOLDER}));

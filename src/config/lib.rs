@@ -112,7 +112,7 @@ pub use settings::{
     DeltaCopyMode, Parameters, Postgresql, ReplicaMethod, RoleSettings, ServerRole, Settings,
     ToolOption,
 };
-pub use stores::ALL_STORES;
+pub use stores::{ALL_STORES, DCS_SECTIONS};
 
 /// The environment variables as they were at start.
 pub type Environment = std::collections::BTreeMap<String, String>;

@@ -20,7 +20,7 @@ const EXHIBITOR_ADVICE: &str =
 
 /// The sections that select a DCS. The first usable one in alphabetical order is used, as in Patroni: another choice
 /// would begin a second cluster.
-pub(super) const DCS_SECTIONS: [&str; 8] =
+pub const DCS_SECTIONS: [&str; 8] =
     ["consul", "etcd", "etcd3", "exhibitor", "kubernetes", "raft", "redis", "zookeeper"];
 
 /// The Cargo features of all stores. A program passes those that it was built with to [`load`](super::load()).
