@@ -316,7 +316,7 @@ settings! {
             "slots" | "permanent_slots" | "permanent_replication_slots" = Map::new() =>
                 "mapping by name | | at once | The [slots that survive a failover](../guarantees.md#permanent-slots). \
                  An entry has `type` (`physical`, `logical`), for a logical slot `database` and `plugin`, and \
-                 optionally `cluster_type` and `failover`. With `failover: false`, a new logical slot is no failover \
+                 optionally `cluster_type` and `failover`. With `failover: false`, a logical slot is not made a failover \
                  slot, so its consumer does not wait for the standbys. The leader enters the slots that consumers create, with `found_on_timeline`. \
                  The other two names are older aliases. | neither of these two keys.";
             "ignore_slots" = Vec::<Value>::new() =>
