@@ -29,16 +29,27 @@ fn the_book_is_built() {
 }
 
 #[test]
-fn each_compose_file_makes_a_cluster() {
-    succeeds("tests/scripts/docker-smokes", &[]);
+fn the_compose_files_of_raft_and_etcd_make_clusters() {
+    succeeds("tests/scripts/docker-smokes", &["raft", "etcd"]);
+}
+
+#[test]
+fn the_compose_files_of_other_stores_make_clusters() {
+    succeeds("tests/scripts/docker-smokes", &["consul", "zookeeper", "redis"]);
 }
 
 #[test]
 fn each_operation_on_pods_keeps_the_rows() {
     succeeds("docker/scripts/manifests", &["--check"]);
     succeeds("docker/scripts/docker-bases", &["--debian"]);
-    let arguments = "kubernetes one_patroni configmaps endpoints book values smoke api_server_away";
+    let arguments = "kubernetes configmaps book values smoke api_server_away";
     succeeds("docker/smoke", &Vec::from_iter(arguments.split(' ')));
+}
+
+#[test]
+fn each_operation_keeps_the_rows_with_endpoints_and_beside_patroni() {
+    succeeds("docker/scripts/docker-bases", &["--debian"]);
+    succeeds("docker/smoke", &["kubernetes", "one_patroni", "endpoints"]);
 }
 
 #[test]
