@@ -43,7 +43,11 @@ pub fn decide_turn(
     let others = view.members.iter().filter(|member| member.name != settings.me);
     let copying = others.filter(|member| member.data.copies_slots).map(|member| &member.name);
     let copying = copying.min();
-    let Some(first) = copying.or_else(|| successor_in_sync(settings, view)) else {
+    // A switchover waits only a few seconds for the slots of its candidate.
+    let request = view.pending_failover().filter(|it| it.value.scheduled_at.is_none());
+    let candidate = request.and_then(|it| it.value.candidate.as_ref());
+    let candidate = candidate.filter(|name| **name != settings.me);
+    let Some(first) = copying.or(candidate).or_else(|| successor_in_sync(settings, view)) else {
         *awaited_member = None;
         return if announced { CopyTurn::Copy } else { CopyTurn::Announce };
     };
@@ -125,6 +129,18 @@ mod tests {
         view.members[2].data.copies_slots = false;
         assert_eq!(turn_of(&view, &settings, true, awaited_member, late), CopyTurn::Copy);
         assert_eq!(*awaited_member, None);
+    }
+
+    #[test]
+    fn the_candidate_of_a_switchover_copies_first() {
+        let scene = Scenario::replica();
+        let ((settings, _), mut view) = (scene.facts(), scene.view());
+        for (candidate, turn) in [("c", CopyTurn::Wait("c".into())), ("a", CopyTurn::Announce)] {
+            let value =
+                hathi_dcs::Failover { candidate: Some(candidate.into()), ..Default::default() };
+            view.failover = Some(Stored { value, version: Version(1) });
+            assert_eq!(turn_of(&view, &settings, false, &mut None, 0), turn);
+        }
     }
 
     /// It waits for a member that will be able to replace it.
