@@ -55,6 +55,8 @@ async fn a_copy_of_a_lost_history_is_replaced_on_19() {
     it.run("UPDATE kept SET filler = 'lost' WHERE n % 800 = 0").await;
     it.around_fetch(1, "", "sql 'ALTER ROLE replicator NOLOGIN' || true");
     it.cluster.change_file(1, |file| file["tags"] = json!({"nofailover": true}));
+    // The first copy of this member was a full one too.
+    std::fs::write(it.cluster.nodes[1].log(), "").expect("the log");
     it.cluster.start_agent(1);
     it.cluster.logged(1, DONE).await;
     it.cluster.stop_agent(0).await;
