@@ -176,6 +176,16 @@ async fn a_formation_moves_from_patroni_with_the_coordinator_first() {
     formation.move_from_patroni(0).await;
     // To and fro, because the move begins with the first node as the leader.
     for _ in 0..2 {
+        // A cycle of Patroni that began before the former leader was back drops that member from `/sync` once more.
+        let leader = &formation.cluster.nodes[formation.leader(1).await];
+        let cycles = || {
+            let log = std::fs::read_to_string(leader.log()).expect("its log");
+            log.matches("the leader with the lock").count()
+        };
+        let before = cycles();
+        let has_settled = || async { (cycles() >= before + 2).then_some(()).ok_or(String::new()) };
+        formation.cluster.wait("two cycles of Patroni", has_settled).await;
+        formation.ready().await;
         formation.switch_over_unnoticed(1).await;
     }
     formation.move_from_patroni(1).await;
