@@ -77,6 +77,9 @@ fn successor_in_sync<'a>(settings: &HaSettings, view: &'a ClusterView) -> Option
         member.name != settings.me
             && Some(&member.name) != leader
             && !member.data.fitness().has(Unfit::Nosync)
+            // These need an operator, and until the copy a failover loses the slots.
+            && member.data.waits_for.is_none()
+            && !matches!(member.data.state, Some(State::Stopped | State::StartFailed))
     };
     let streams = |member: &Member| {
         member.data.state == Some(State::Running)
@@ -161,6 +164,10 @@ mod tests {
         view.members[2] =
             member("c", r#"{"state":"running","role":"replica","replication_state":"streaming"}"#);
         assert_eq!(turn(&view), CopyTurn::Announce, "c can replace it");
+        for stuck in [r#"{"state":"stopped"}"#, r#"{"state":"running","waits_for":"WAL"}"#] {
+            view.members[2] = member("c", stuck);
+            assert_eq!(turn(&view), CopyTurn::Announce, "{stuck} will not stream");
+        }
         view.members[2] = running("c", "replica");
         view.sync = named(&["a", "c"]);
         assert_eq!(turn(&view), CopyTurn::Announce, "it is not the only one");
