@@ -121,7 +121,8 @@ pub async fn run_loop(
         }
         loop_state.detach.silent_primary = heartbeats.silent_primary();
         loop_state.detach.silent_members = heartbeats.silent_members();
-        loop_state.sync.missed_rounds = heartbeats.suspected_standbys();
+        loop_state.sync.missed_rounds = heartbeats.doubted_standbys();
+        loop_state.detach.gives_way = lease.gives_way();
         loop_state.detach.has_no_heartbeats = heartbeats.has_ended();
         loop_state.detach.is_ping_refused = heartbeats.is_ping_refused();
         loop_state.detach.health = check_results.get();

@@ -11,9 +11,10 @@ use futures::FutureExt;
 use futures::channel::mpsc;
 use futures::future::BoxFuture;
 use futures::stream::StreamExt;
-use hathi_dcs::{DcsError, Deadline, MemberName, Millis, Status, Timing};
+use hathi_dcs::{DcsError, Deadline, Freshness, MemberName, Millis, Status, Timing};
 use hathi_model::event::Event;
 use hathi_model::ports::Ports;
+use hathi_model::settings::FastFailoverMode;
 use hathi_model::testing::mutation::{Mutation, is_mutated};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -75,6 +76,8 @@ struct LeaseState {
     is_released: bool,
     /// The last operation on the lock was a release, which comes only after the writes have ended.
     has_handed_over: bool,
+    /// Commits have stopped here, so this member leaves its lock to the standbys that revoke it.
+    gives_way: bool,
 }
 
 impl LeaseState {
@@ -144,6 +147,7 @@ impl Default for Lease {
                 read_only: false,
                 is_released: false,
                 has_handed_over: false,
+                gives_way: false,
             }),
             operation_lock: futures::lock::Mutex::new(()),
             wakeup: Mutex::new(wakeup),
@@ -324,8 +328,35 @@ impl Lease {
         }
         let _operation = self.lock_operations(ports, by).await?;
         let sent = SentRequest::now(ports);
+        // A renewal would create a revoked lock again.
+        if self.gives_way()
+            && ports.configuration.settings().fast_failover == FastFailoverMode::On
+            && !is_mutated(Mutation::TakesLockBack)
+            && let Err(error) = read_own_lock(ports, by).await
+        {
+            return self.record_result(ports, sent, Err(error));
+        }
         let outcome = ports.dcs.renew_leader(by).await;
         self.record_result(ports, sent, outcome)
+    }
+
+    /// Asks the DCS whether this member still owns the leader lock. That renews nothing, and defeats no revocation.
+    pub(crate) async fn read(&self, ports: &Ports, by: Deadline) -> Result<(), DcsError> {
+        let _operation = self.lock_operations(ports, by).await?;
+        let sent = SentRequest::now(ports);
+        match read_own_lock(ports, by).await {
+            Err(error) if error.says_not_owner() => self.record_result(ports, sent, Err(error)),
+            other => other,
+        }
+    }
+
+    pub(crate) fn gives_way(&self) -> bool {
+        self.state.lock().gives_way
+    }
+
+    /// Returns the former value.
+    pub(crate) fn set_gives_way(&self, yes: bool) -> bool {
+        std::mem::replace(&mut self.state.lock().gives_way, yes)
     }
 
     /// Renews the leader lock, and defeats every revocation that is under way. A lease that has ended is not brought
@@ -522,6 +553,12 @@ impl Lease {
             Some(_) => KeeperStep::SleepUntil(state.renew_at),
         }
     }
+}
+
+async fn read_own_lock(ports: &Ports, by: Deadline) -> Result<(), DcsError> {
+    let holder = ports.dcs.load(Freshness::Latest, by).await?.leader_name().cloned();
+    let is_mine = holder.as_ref() == Some(&ports.configuration.settings().me);
+    if is_mine { Ok(()) } else { Err(DcsError::NotOwner { holder }) }
 }
 
 enum KeeperStep {

@@ -10,6 +10,9 @@ use std::fmt;
 /// Number of rounds in `fast_failover_timeout`. A request between two members has the time of one round.
 pub const ROUNDS: u64 = 5;
 
+/// Rounds without a commit after which the cluster acts, whatever has stopped the commits.
+pub const STALL_ROUNDS: u64 = 3 * ROUNDS;
+
 /// The fewest rounds of silence after which a primary that is cut off stops.
 pub const STEP_DOWN_ROUNDS: u64 = 2 * ROUNDS;
 

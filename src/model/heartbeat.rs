@@ -30,6 +30,50 @@ pub struct Heartbeat {
     pub silent_primary: Option<MemberName>,
     /// The ping has failed its access checks, and does not count.
     pub refuses_ping: bool,
+    /// Its commits have stopped, and it leaves the leader lock to the standbys.
+    pub gives_way: bool,
+}
+
+/// The positions of the local server, which cost it far less than an observation.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum WalSample {
+    Primary {
+        inserted: Lsn,
+        flushed: Lsn,
+        /// `synchronous_standby_names`, and the position that each connected one of them has flushed.
+        names: String,
+        confirmed: Vec<Lsn>,
+    },
+    Standby {
+        /// The end of the WAL that it has received or replayed.
+        received: Lsn,
+    },
+    /// It does not run, or is in a recovery that admits no session.
+    Down,
+    /// It reacts neither to a query nor to a new connection.
+    Silent,
+    /// It lives, but is too busy for the query, or refuses it.
+    Unknown,
+}
+
+/// What is seen of a primary whose commits have stopped.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum StallCause {
+    Crash,
+    Hang,
+    Disk,
+    Standbys,
+}
+
+impl StallCause {
+    pub fn describe(self) -> &'static str {
+        match self {
+            Self::Crash => "PostgreSQL has crashed",
+            Self::Hang => "PostgreSQL does not answer",
+            Self::Disk => "the WAL is not written",
+            Self::Standbys => "the standbys do not confirm",
+        }
+    }
 }
 
 /// The promise of a standby that it confirms no more commits to a primary. It streams from that member again only if
@@ -45,11 +89,13 @@ pub struct Detachment {
 /// What happened beside the cycles, for the log, the metrics and the health checks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum HeartbeatEvent {
-    /// This standby deleted the leader lock of the silent primary.
+    /// This standby deleted the leader lock of a primary that is silent, or confirms no commit.
     Revoked(MemberName),
     /// It would have done so, if `fast_failover` were `on`.
     WouldRevoke(MemberName),
-    /// This primary hears neither its standbys nor the DCS: no client should be sent here.
+    /// No commit passes on this primary, which gives way from now on.
+    Stalled(StallCause),
+    /// This primary hears neither its standbys nor the DCS: it turns its clients away.
     Isolated,
     /// That is over.
     Reconnected,

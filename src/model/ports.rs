@@ -11,7 +11,7 @@ use crate::effects::{
 };
 use crate::ha_settings::HaSettings;
 use crate::handover::AnnouncedHandover;
-use crate::heartbeat::{Heartbeat, HeartbeatEvent, Ping};
+use crate::heartbeat::{Heartbeat, HeartbeatEvent, Ping, StallCause, WalSample};
 use crate::observation::{ControlData, DivergedData, Observation};
 use crate::operation::Operations;
 use crate::peers::{FailsafeReply, FailsafeRequest, Probe, Promise};
@@ -194,7 +194,7 @@ pub trait Peers: Send + Sync {
 
     /// Asks all members for a heartbeat at the same time, as [`Peers::probe`] does. `None`: no answer, or that of a
     /// stranger. A standby that watches its primary sends `ping` with the request, and may rely only on
-    /// `refuses_ping` of that answer.
+    /// `refuses_ping` and `gives_way` of that answer.
     fn heartbeats(
         &self,
         members: Vec<(MemberName, String)>,
@@ -204,6 +204,9 @@ pub trait Peers: Send + Sync {
 
     /// True if the machine of this PostgreSQL accepts a TCP connection to it by `by`.
     fn accepts_connections(&self, conn_url: &str, by: Deadline) -> BoxFuture<'static, bool>;
+
+    /// True if this PostgreSQL itself takes a connection by `by`. The kernel accepts one for a paused server too.
+    fn reacts_to_connection(&self, conn_url: &str, by: Deadline) -> BoxFuture<'static, bool>;
 }
 
 /// The failsafe promises of this member, which exclude that it asks for the leader lock itself.
@@ -238,6 +241,24 @@ pub trait Postgres: Send + Sync {
     /// [`ServerStatus::Unresponsive`](crate::observation::ServerStatus::Unresponsive). Also adopts a
     /// server that runs already.
     async fn observe(&self, by: Deadline) -> Observation;
+
+    /// Reads the positions of the server. Only the heartbeats call this and the next three.
+    async fn sample_wal(&self, _by: Deadline) -> WalSample {
+        WalSample::Unknown
+    }
+
+    /// Returns for what a process of this primary waits: for a standby, or else for the disk of the WAL.
+    async fn find_wal_wait(&self, _by: Deadline) -> Option<StallCause> {
+        None
+    }
+
+    /// True if a small write to the data directory has reached the disk by `by`.
+    async fn can_write(&self, _by: Deadline) -> bool {
+        false
+    }
+
+    /// Ends all sessions of clients and admits no new one, or admits them again. Standbys may connect. Returns at once.
+    fn lock_out_clients(&self, _yes: bool) {}
 
     /// Reads pg_control now; `None` if it cannot be read.
     async fn control(&self, by: Deadline) -> Option<ControlData>;

@@ -20,6 +20,35 @@ pub async fn probe_port(address: impl ToSocketAddrs, limit: Duration) -> io::Res
     tokio::time::timeout(limit, TcpStream::connect(address)).await?.map(drop)
 }
 
+/// Opens a connection, ends it without a byte, and waits until the server has ended it too. For that the postmaster
+/// has to start a process, which needs no lock and logs nothing. The caller limits the time.
+///
+/// # Errors
+/// That of the connection.
+pub async fn knock(address: impl ToSocketAddrs) -> io::Result<()> {
+    await_end(TcpStream::connect(address).await?).await
+}
+
+/// Does the same at the host or the socket of a login.
+///
+/// # Errors
+/// That of the connection.
+pub async fn knock_at(target: &ConnectTarget) -> io::Result<()> {
+    match socket_path(target) {
+        Some(path) => await_end(UnixStream::connect(path).await?).await,
+        None => knock((target.host.as_str(), target.port)).await,
+    }
+}
+
+async fn await_end(mut stream: impl AsyncRead + AsyncWrite + Unpin) -> io::Result<()> {
+    stream.shutdown().await?;
+    stream.read(&mut [0; 2048]).await.map(drop)
+}
+
+fn socket_path(target: &ConnectTarget) -> Option<String> {
+    target.host.starts_with('/').then(|| format!("{}/.s.PGSQL.{}", target.host, target.port))
+}
+
 /// Asks for a replication connection, and ends with the first reaction: a request for a password, an error, a refused or a
 /// closed connection. It sends no password. The caller limits the time.
 pub async fn wait_for_reaction(target: &ConnectTarget) {
@@ -32,12 +61,10 @@ pub async fn wait_for_reaction(target: &ConnectTarget) {
 }
 
 async fn connect_and_ask(target: &ConnectTarget) -> io::Result<()> {
-    let (host, port) = (target.host.as_str(), target.port);
     let user = target.login.username.as_deref().unwrap_or("postgres");
-    if host.starts_with('/') {
-        ask(UnixStream::connect(format!("{host}/.s.PGSQL.{port}")).await?, user).await
-    } else {
-        ask(TcpStream::connect((host, port)).await?, user).await
+    match socket_path(target) {
+        Some(path) => ask(UnixStream::connect(path).await?, user).await,
+        None => ask(TcpStream::connect((target.host.as_str(), target.port)).await?, user).await,
     }
 }
 

@@ -7,7 +7,7 @@ use hathi_model::heartbeat::{Detachment, Heartbeat};
 
 /// The protocol to which a connection for pings changes. Each ping is then one byte, which the server sends back.
 pub const PING_PROTOCOL: &str = "hathi-ping/1";
-/// The bit of that byte that stands for `missed`. The other bits count the pings.
+/// The bit of that byte that stands for `missed`. A primary that gives way inverts it in its answer. The other bits count the pings.
 pub const MISSED_BIT: u8 = 1;
 
 document! {
@@ -28,6 +28,8 @@ document! {
         /// It has released the leader lock, or it has a lease from the DCS and neither relies on a failsafe promise nor
         /// asks for one.
         needs_no_promise?: bool,
+        /// Its commits have stopped, and it leaves the leader lock to the standbys.
+        gives_way?: bool,
     }
 }
 
@@ -57,6 +59,7 @@ impl HeartbeatDocument {
             silent_primary: heartbeat.silent_primary.map(|name| name.0),
             refuses_ping: heartbeat.refuses_ping,
             needs_no_promise: heartbeat.needs_no_promise,
+            gives_way: heartbeat.gives_way,
         }
     }
 }
@@ -90,6 +93,7 @@ pub fn parse_heartbeat(body: &[u8], scope: &str, name: &MemberName) -> Option<He
         silent_primary: document.silent_primary.map(MemberName),
         refuses_ping: document.refuses_ping,
         needs_no_promise: document.needs_no_promise,
+        gives_way: document.gives_way,
     })
 }
 

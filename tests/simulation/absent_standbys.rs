@@ -21,7 +21,7 @@ pub struct Run {
     pub began: u64,
     pub primary: usize,
     /// A voter of `/sync` at that time.
-    voter: usize,
+    pub voter: usize,
     record: SyncState,
 }
 
@@ -145,7 +145,7 @@ fn a_standby_without_its_agent_stays_synchronous() {
     }
 }
 
-/// Proves INV-53.
+/// Proves INV-53. Afterwards it gives way.
 #[test]
 fn a_primary_that_is_cut_from_all_standbys_keeps_its_voters() {
     let keeps_voters = |seed: u64, mode: SynchronousMode| {
@@ -157,7 +157,7 @@ fn a_primary_that_is_cut_from_all_standbys_keeps_its_voters() {
                 world.leave_dead_sender(primary, standby);
             }
         });
-        let waits = !run.commits_in_second(9) && run.after(11).record == run.record;
+        let waits = !run.commits_in_second(1) && run.after(2).record == run.record;
         let is_revoked = run.executor.world.lock().unwrap().fast_failover.revoked.is_some();
         waits && !is_revoked
     };

@@ -111,6 +111,8 @@ impl World {
         if self.nodes[node].suspended {
             return self.after(1_000 * MS, move |world| world.start_agent(node));
         }
+        // Its first login is refused, and it removes the lockout of its predecessor.
+        self.server(node).is_locked_out = false;
         let life = self.nodes[node].lives + 1;
         self.nodes[node].lives = life;
         let process = Process { node, life };
@@ -615,7 +617,11 @@ impl Peers for AgentPorts {
     }
 
     fn accepts_connections(&self, conn_url: &str, by: Deadline) -> BoxFuture<'static, bool> {
-        self.connect_to_postgres(conn_url, by)
+        self.connect_to_postgres(conn_url, by, false)
+    }
+
+    fn reacts_to_connection(&self, conn_url: &str, by: Deadline) -> BoxFuture<'static, bool> {
+        self.connect_to_postgres(conn_url, by, true)
     }
 
     fn failsafe(

@@ -21,6 +21,8 @@ pub struct FastFailoverModel {
     cut_off: Option<(usize, u64)>,
     /// The last primary that has stepped back by itself.
     isolated: Option<usize>,
+    /// The last primary that has given way.
+    stalled: Option<usize>,
     /// A primary that was cut from its standbys alone in a calm cluster, and when.
     cut_from_standbys: Option<(usize, u64)>,
     /// The node whose leader lock was revoked last.
@@ -72,6 +74,7 @@ impl World {
             1 => {
                 self.fault("the primary is cut from its standbys");
                 self.cut_from_members(primary, lasts);
+                self.fast_failover.stalled = None;
                 self.fast_failover.cut_from_standbys = is_calm.then_some((primary, self.now_us));
             }
             6 => {
@@ -174,6 +177,7 @@ impl World {
             .fast_failover
             .cut_from_standbys
             .is_some_and(|(node, at)| owner == Some(node) && self.last_fault_at == at)
+            && self.fast_failover.stalled != owner
         {
             self.violation("INV-45", "the lock of a primary that reaches the DCS is revoked");
         }
@@ -185,6 +189,10 @@ impl World {
         self.say(node, 17, |_| format!("{event:?}"));
         if matches!(event, HeartbeatEvent::Isolated | HeartbeatEvent::SteppedDown) {
             self.fast_failover.isolated = Some(node);
+        }
+        if let HeartbeatEvent::Stalled(_) = event {
+            self.count("primaries that gave way");
+            self.fast_failover.stalled = Some(node);
         }
     }
 
@@ -236,6 +244,8 @@ impl World {
         let (cut_for, is_writable) = (self.now_us - at, self.nodes[node].server.writable());
         let what = if cut_for > 2 * SECOND && is_writable && model.isolated != Some(node) {
             "still calls itself the primary"
+        } else if is_writable && !self.nodes[node].server.is_locked_out && self.is_deposed(node) {
+            "serves clients beside its successor"
         } else if cut_for > 2 * SECOND && model.revoked != Some(node) && self.base.timing.ttl >= 20
         {
             "still has its lock"
@@ -259,8 +269,13 @@ impl World {
                 Some(Heartbeat { has_lease, cannot_detach: true, ..Heartbeat::default() })
             } else if ping.is_some() {
                 // The real answer is one byte.
-                agent.heartbeats.answer(ping, self.local(node));
-                Some(Heartbeat { has_lease: true, may_write: true, ..Heartbeat::default() })
+                let gives_way = agent.heartbeats.answer(ping, self.local(node)).gives_way;
+                Some(Heartbeat {
+                    has_lease: true,
+                    may_write: true,
+                    gives_way,
+                    ..Heartbeat::default()
+                })
             } else {
                 Some(agent.heartbeats.answer(None, self.local(node)))
             }
@@ -319,10 +334,19 @@ impl AgentPorts {
         members.into_iter().map(ask).collect::<FuturesUnordered<_>>().boxed()
     }
 
-    pub fn connect_to_postgres(&self, conn_url: &str, by: Deadline) -> BoxFuture<'static, bool> {
+    /// `must_react`: the answer of the kernel is not enough.
+    pub fn connect_to_postgres(
+        &self,
+        conn_url: &str,
+        by: Deadline,
+        must_react: bool,
+    ) -> BoxFuture<'static, bool> {
         let host = conn_url.trim_start_matches("postgres://").split(':').next().unwrap_or_default();
         let to = self.world().node_of(&host.into());
-        self.exchange(to, by, |world, to| Some(world.nodes[to].server.alive()))
+        self.exchange(to, by, move |world, to| {
+            let server = &world.nodes[to].server;
+            (!(server.is_port_closed || must_react && server.frozen)).then(|| server.alive())
+        })
     }
 }
 

@@ -57,6 +57,7 @@ mod shrink;
 mod single_faults;
 mod sites;
 mod slots;
+mod stalled_commits;
 mod stalls;
 mod standby;
 mod store;

@@ -96,6 +96,7 @@ const MUTATIONS: &[(Mutation, bool, u64)] = &[
     (Mutation::ReloadDetaches, true, 311),
     (Mutation::OverwritesSuccessor, true, 1),
     (Mutation::NeverStepsDown, true, 326),
+    (Mutation::IsolatedPrimaryServes, true, 326),
     (Mutation::HungPrimaryStays, true, FIRST_SEED),
     (Mutation::HangIgnoresTheTtl, true, FIRST_SEED + 14),
     (Mutation::RevokesAlone, true, FIRST_SEED + 3),

@@ -12,6 +12,7 @@ use hathi_model::effects::{
     AbandonedReceivers, CloneMethod, PgError, StartMode, StartOutcome, StopMode, StopProgress,
     StopRequest, WalReceivers,
 };
+use hathi_model::heartbeat::{StallCause, WalSample};
 use hathi_model::observation::{
     ControlData, ControlState, DataDirContent, DivergedData, Observation, ReplicationStatus,
     ServerDetails, ServerStatus,
@@ -239,7 +240,8 @@ impl AgentPorts {
 pub fn answers(world: &World, node: usize, source: Option<usize>) -> Result<usize, PgError> {
     let source = source.ok_or_else(|| failed("connect", "no such host"))?;
     let server = &world.nodes[source].server;
-    if server.ready() && server.clients && !server.frozen && world.connected(node, source) {
+    let is_reached = world.connected(node, source) && !server.is_port_closed;
+    if server.ready() && server.clients && !server.frozen && is_reached {
         Ok(source)
     } else {
         Err(failed("connect", "the source does not answer"))
@@ -270,6 +272,46 @@ impl Postgres for AgentPorts {
         };
         let is_overloaded = self.world().single_faults.overloaded == Some(node);
         self.observation(is_overloaded || asked.is_err() && (frozen || sent_away))
+    }
+
+    async fn sample_wal(&self, by: Deadline) -> WalSample {
+        let node = self.process.node;
+        match self.query(by, "sample", move |world| world.wal_sample(node)).await {
+            Ok(sample) => sample,
+            Err(_) if self.world().nodes[node].server.frozen => WalSample::Silent,
+            Err(_) => WalSample::Down,
+        }
+    }
+
+    async fn find_wal_wait(&self, by: Deadline) -> Option<StallCause> {
+        let node = self.process.node;
+        let find = move |world: &mut World| {
+            let server = world.server(node);
+            server
+                .waiting
+                .map(|_| StallCause::Standbys)
+                .or(server.wal_hangs.then_some(StallCause::Disk))
+        };
+        self.query(by, "waits", find).await.ok().flatten()
+    }
+
+    async fn can_write(&self, by: Deadline) -> bool {
+        let hangs = {
+            let world = self.world();
+            let machine = &world.nodes[self.process.node];
+            machine.disk_hangs_since.is_some() || machine.server.wal_hangs
+        };
+        if hangs {
+            self.sleep(by.0).await;
+        }
+        !hangs
+    }
+
+    fn lock_out_clients(&self, yes: bool) {
+        let mut world = self.world();
+        let server = world.server(self.process.node);
+        server.is_locked_out = yes;
+        server.waiting.take_if(|_| yes);
     }
 
     async fn control(&self, _by: Deadline) -> Option<ControlData> {

@@ -59,7 +59,13 @@ pub struct Server {
     pub clients: bool,
     /// pg_hba.conf admits only standbys, and not even the agent.
     pub locks_clients_out: bool,
+    /// The heartbeats have turned the clients away. The agent keeps its session.
+    pub is_locked_out: bool,
     pub frozen: bool,
+    /// No WAL is written, and queries are answered. (stalled_commits.rs)
+    pub wal_hangs: bool,
+    /// No other member reaches its port.
+    pub is_port_closed: bool,
     /// Grows with each start and each death. Events that were scheduled for an earlier epoch are ignored.
     pub epoch: u64,
     /// An operator started the server, not the agent. The agent takes it as it is.
@@ -232,6 +238,7 @@ impl World {
             server.epoch += 1;
             server.postmaster = Postmaster::Starting;
             server.by_hand = false;
+            server.is_locked_out = false;
             server.former_upstream = None;
             server.clients = false;
             server.recovering = true;
@@ -470,6 +477,9 @@ impl World {
         let follows = server.upstream();
         let can_stream =
             server.dead_sender.is_none() && (server.streaming || server.replay_lag == 0);
+        if server.wal_hangs {
+            return;
+        }
         let wants = server.ready() && server.recovering && !server.frozen && can_stream;
         let (Some(upstream), true) = (follows, wants) else {
             self.nodes[standby].server.streaming = false;
@@ -479,6 +489,7 @@ impl World {
         let sender = &self.nodes[upstream].server;
         let reachable = sender.ready()
             && !sender.frozen
+            && !sender.is_port_closed
             && (sender.clients || drain)
             && self.connected(standby, upstream)
             && self.accidents.unwelcome != Some(standby)

@@ -214,6 +214,9 @@ impl World {
             self.watched.confirmed.waited += 1;
             return;
         }
+        if self.nodes[node].server.is_locked_out || self.nodes[node].server.wal_hangs {
+            return;
+        }
         if let Some(data) = &mut self.nodes[node].server.data {
             data.tip.lsn += bytes;
             self.nodes[node].server.waiting = Some(data.tip);

@@ -94,7 +94,9 @@ enum ChannelState {
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum PingOutcome {
     /// The member that is meant has counted the ping.
-    Counted,
+    Counted {
+        gives_way: bool,
+    },
     NoAnswer,
     /// The server opens no channel, so the ping has to be an ordinary request.
     Declined,
@@ -119,8 +121,8 @@ impl PingChannel {
                 }
                 ChannelState::Opening(attempt) => attempt.await.unwrap_or(ChannelState::Closed),
                 ChannelState::Open { stream, heard_at } => {
-                    if exchange(stream, frame, heard_at).await.is_some() {
-                        return PingOutcome::Counted;
+                    if let Some(answer) = exchange(stream, frame, heard_at).await {
+                        return PingOutcome::Counted { gives_way: answer != frame };
                     }
                     ChannelState::Closed
                 }
@@ -146,7 +148,7 @@ async fn exchange(
     stream: &mut Box<dyn ByteStream>,
     frame: u8,
     heard_at: &mut Millis,
-) -> Option<()> {
+) -> Option<u8> {
     if boottime().since(*heard_at) > ANSWER_LIMIT_MS {
         return None;
     }
@@ -154,8 +156,8 @@ async fn exchange(
     loop {
         let answer = stream.read_u8().await.ok()?;
         *heard_at = boottime();
-        if answer == frame {
-            return Some(());
+        if answer | MISSED_BIT == frame | MISSED_BIT {
+            return Some(answer);
         }
     }
 }

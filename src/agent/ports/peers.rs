@@ -11,7 +11,7 @@ use hathi_model::namesake::NamesakeNotice;
 use hathi_model::peers::{FailsafeReply, FailsafeRequest, Probe};
 use hathi_model::ports::Peers;
 use hathi_model::profile::Profile;
-use hathi_pgclient::ping::probe_port;
+use hathi_pgclient::ping::{knock, probe_port};
 use hathi_postgres::PageLsnClient;
 use hathi_rest::citus::CitusEvent;
 use hathi_rest::client::{HttpAnswer, HttpClient, HttpError, endpoint};
@@ -349,9 +349,12 @@ impl Peers for HttpPeers {
                 };
                 let answer = match run_until(by, over_channel).await {
                     // What a channel does not tell is read the safe way.
-                    Some(PingOutcome::Counted) => {
-                        Some(Heartbeat { has_lease: true, may_write: true, ..Heartbeat::default() })
-                    }
+                    Some(PingOutcome::Counted { gives_way }) => Some(Heartbeat {
+                        has_lease: true,
+                        may_write: true,
+                        gives_way,
+                        ..Heartbeat::default()
+                    }),
                     Some(PingOutcome::Declined) => by_request.await,
                     Some(PingOutcome::NoAnswer) | None => None,
                 };
@@ -370,6 +373,14 @@ impl Peers for HttpPeers {
             // What cannot be asked is not known to be dead.
             let Some(address) = address else { return true };
             probe_port(address, by.left()).await.is_ok()
+        })
+    }
+
+    fn reacts_to_connection(&self, conn_url: &str, by: Deadline) -> BoxFuture<'static, bool> {
+        let address = host_and_port(conn_url);
+        Box::pin(async move {
+            let Some(address) = address else { return true };
+            matches!(run_until(by, knock(address)).await, Some(Ok(())))
         })
     }
 

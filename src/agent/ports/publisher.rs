@@ -360,7 +360,7 @@ impl Publish for Publisher {
         match &event {
             HeartbeatEvent::Revoked(primary) => {
                 tracing::warn!(
-                    "fast failover: revoked the leader lock of {primary}, which answers neither the standbys nor the DCS"
+                    "fast failover: revoked the leader lock of {primary}, which is silent or confirms no commit"
                 );
             }
             HeartbeatEvent::WouldRevoke(primary) => {
@@ -368,10 +368,16 @@ impl Publish for Publisher {
                     "fast failover: would have revoked the leader lock of {primary}, but fast_failover is observe"
                 );
             }
+            HeartbeatEvent::Stalled(cause) => {
+                let why = cause.describe();
+                tracing::warn!(
+                    "fast failover: no commit passes, because {why}; a standby may take over"
+                );
+            }
             HeartbeatEvent::Isolated => {
                 self.change(|snapshot| snapshot.is_isolated = true);
                 tracing::warn!(
-                    "fast failover: neither the standbys nor the DCS answer; /primary answers 503"
+                    "fast failover: neither the standbys nor the DCS answer; clients are turned away"
                 );
             }
             HeartbeatEvent::Reconnected => {

@@ -14,7 +14,8 @@ use std::time::Duration;
 /// Limit of different names of tasks; the code has fewer.
 const MAX_TASK_SERIES: usize = 200;
 /// Each series exists from the start, so that its first event is an increase.
-const HEARTBEAT_EVENTS: [&str; 4] = ["revoked", "would_revoke", "isolated", "stepped_down"];
+const HEARTBEAT_EVENTS: [&str; 5] =
+    ["revoked", "would_revoke", "stalled", "isolated", "stepped_down"];
 
 #[derive(Debug, Default)]
 struct RequestTimes {
@@ -143,10 +144,11 @@ impl AgentMetrics {
 
     /// Records an event of fast failover.
     pub fn record_heartbeat_event(&self, event: &HeartbeatEvent) {
-        let [revoked, would_revoke, isolated, stepped_down] = HEARTBEAT_EVENTS;
+        let [revoked, would_revoke, stalled, isolated, stepped_down] = HEARTBEAT_EVENTS;
         let name = match event {
             HeartbeatEvent::Revoked(_) => revoked,
             HeartbeatEvent::WouldRevoke(_) => would_revoke,
+            HeartbeatEvent::Stalled(_) => stalled,
             HeartbeatEvent::Isolated => isolated,
             HeartbeatEvent::SteppedDown => stepped_down,
             HeartbeatEvent::Reconnected => return,

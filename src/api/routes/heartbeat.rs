@@ -46,8 +46,8 @@ impl PingChannel {
             let frame = *frames.get(..count)?.last()?;
             self.caller.authorize(&self.context, "heartbeat").await.ok()?;
             let ping = Ping { from: self.from.clone(), has_missed: frame & MISSED_BIT != 0 };
-            heartbeats.answer(Some(ping), boottime());
-            io.write_all(&[frame]).await.ok()?;
+            let gives_way = heartbeats.answer(Some(ping), boottime()).gives_way;
+            io.write_all(&[if gives_way { frame ^ MISSED_BIT } else { frame }]).await.ok()?;
             idle.as_mut().reset(Instant::now() + CHANNEL_IDLE_LIMIT);
         }
     }

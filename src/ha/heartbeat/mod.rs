@@ -1,4 +1,5 @@
-//! Fast failover: the standbys watch the primary, and delete its leader lock when it is dead.
+//! Fast failover: the standbys watch the primary, and delete its leader lock when it is dead, or its commits
+//! have stopped.
 //!
 //! ```text
 //!  standby ── ping, five times in fast_failover_timeout ──► primary
@@ -9,6 +10,8 @@
 //!  revokes the lock ─► election, with detachment               ▼
 //!                                                          turns its clients away, and then stops
 //! ```
+//! A primary whose commits have stopped [gives way](commit_watch): its answers count as silence, and it rewrites nothing.
+//!
 //! All this only decides *when* the lock is free. [`detachment`](crate::sync::detachment) makes the election safe, so
 //! a mistake here costs a needless failover, and no confirmed commit.
 //!
@@ -19,15 +22,19 @@
 //! no timer unless the cluster is armed. Safety needs no pause between two failovers, so only a series of them disarms
 //! the cluster.
 
+mod commit_watch;
 mod primary;
+mod stall_evidence;
 mod standby;
 mod standby_watch;
 
 use crate::events::Events;
+use crate::heartbeat::commit_watch::CommitWatch;
 use crate::heartbeat::standby_watch::{SUSPECT_ROUNDS, StandbyWatch};
 use crate::lease::Lease;
 use crate::loop_state::LoopState;
 use futures::channel::oneshot;
+use futures::future::select;
 use hathi_dcs::{ClusterView, MemberName, Millis};
 use hathi_model::event::Event;
 use hathi_model::fast_failover::{ROUNDS, check_watched, longest_round_trip_ms, round_length_ms};
@@ -38,6 +45,7 @@ use hathi_model::ports::Ports;
 use hathi_model::settings::FastFailoverMode;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
+use std::pin::pin;
 use std::sync::Arc;
 
 /// The length of a round in milliseconds. Every limit of the heartbeats is a number of rounds.
@@ -72,8 +80,13 @@ struct SharedState {
     standby_watch: StandbyWatch,
     /// The time of the last ping of each member that had missed no answer.
     pinged_at: BTreeMap<MemberName, Millis>,
-    /// The time of the last ping of any member, also of one that had missed an answer.
-    last_ping_at: Option<Millis>,
+    /// The same for all pings.
+    heard_at: BTreeMap<MemberName, Millis>,
+    commit_watch: CommitWatch,
+    /// The last view has no leader.
+    is_lock_free: bool,
+    /// The agent itself stops the commits, so that is no stall.
+    is_stop_planned: bool,
     /// The last answer of the primary said that the ping of this standby does not count.
     is_ping_refused: bool,
     /// Some answer of a primary said that it needs no failsafe promise.
@@ -94,11 +107,12 @@ impl Heartbeats {
         let (has_lease, has_handed_over) =
             (self.lease.until(now).is_some(), self.lease.has_handed_over());
         let needs_no_promise = has_handed_over || self.lease.needs_no_promise(now);
+        let gives_way = self.lease.gives_way();
         let mut state = self.state.lock();
         if let Some(Ping { from, has_missed }) = ping
             && state.armed_view.as_ref().is_some_and(|view| view.member(&from).is_some())
         {
-            state.last_ping_at = Some(now);
+            state.heard_at.insert(from.clone(), now);
             state.standby_watch.note_sign_of_life(&from);
             if !has_missed {
                 state.pinged_at.insert(from, now);
@@ -112,6 +126,7 @@ impl Heartbeats {
             detachment: state.detachment.clone(),
             silent_primary: state.silent_primary.clone(),
             refuses_ping: false,
+            gives_way,
         }
     }
 
@@ -126,8 +141,10 @@ impl Heartbeats {
         let makes_primary = loop_state.task.is_some_and(|task| task.kind.concerns_a_primary());
         state.is_read_only = !(makes_primary || pg.alive && pg.may_become_primary());
         state.detachment.clone_from(&loop_state.detach.detachment);
+        state.is_stop_planned = commit_watch::is_stop_planned(loop_state);
         state.standby_watch.update(settings, loop_state, pg);
         let view = loop_state.view.as_ref().map(|(view, _)| view);
+        state.is_lock_free = view.is_some_and(|view| view.is_unlocked());
         if settings.fast_failover == FastFailoverMode::Off || settings.pause {
             state.armed_view = None;
         } else if let Some(view) = view.filter(|view| !view.is_unlocked()) {
@@ -140,6 +157,7 @@ impl Heartbeats {
             let own = loop_state.published_record.as_ref().map(|(data, _)| (&settings.me, data));
             state.round_trip_ms = longest_round_trip_ms(view, own);
             state.pinged_at.retain(|name, _| view.member(name).is_some());
+            state.heard_at.retain(|name, _| view.member(name).is_some());
         }
         if state.armed_view.is_some()
             && let Some(on_armed) = state.on_armed.take()
@@ -150,7 +168,8 @@ impl Heartbeats {
 
     /// Ends the watch, because no cycle follows. A shutdown has its own way to stop PostgreSQL.
     pub(crate) fn disarm(&self) {
-        self.state.lock().armed_view = None;
+        let mut state = self.state.lock();
+        (state.armed_view, state.is_stop_planned) = (None, true);
     }
 
     pub(crate) fn silent_primary(&self) -> Option<MemberName> {
@@ -165,6 +184,18 @@ impl Heartbeats {
     /// Returns the standbys that do not answer this primary, each with the rounds that it has missed.
     pub fn suspected_standbys(&self) -> BTreeMap<MemberName, u64> {
         self.state.lock().standby_watch.missed(SUSPECT_ROUNDS)
+    }
+
+    /// Returns the same, and all standbys while commits wait for a confirmation in vain.
+    pub(crate) fn doubted_standbys(&self) -> BTreeMap<MemberName, u64> {
+        let state = self.state.lock();
+        let unconfirmed = state.commit_watch.unconfirmed_rounds();
+        let mut all = state.standby_watch.missed(SUSPECT_ROUNDS);
+        for name in state.standby_watch.names().filter(|_| unconfirmed >= SUSPECT_ROUNDS) {
+            let rounds = all.entry(name.clone()).or_default();
+            *rounds = unconfirmed.max(*rounds);
+        }
+        all
     }
 
     pub(crate) fn are_old_promises_void(&self) -> bool {
@@ -188,15 +219,13 @@ impl Heartbeats {
         self.state.lock().has_ended
     }
 
-    /// True if a member has reached this agent, however late the answers are.
-    fn is_reached_since(&self, since: Millis) -> bool {
-        self.state.lock().last_ping_at.is_some_and(|at| at >= since)
+    /// Returns the members that have reached this agent, however late the answers are.
+    fn heard_since(&self, since: Millis) -> Vec<MemberName> {
+        names_since(&self.state.lock().heard_at, since)
     }
 
     fn pinged_since(&self, since: Millis) -> Vec<MemberName> {
-        let state = self.state.lock();
-        let recent = state.pinged_at.iter().filter(|(_, at)| **at >= since);
-        recent.map(|(name, _)| name.clone()).collect()
+        names_since(&self.state.lock().pinged_at, since)
     }
 
     /// Returns the view of the armed cluster, as long as this member is its leader.
@@ -221,11 +250,16 @@ impl Heartbeats {
     }
 }
 
+fn names_since(times: &BTreeMap<MemberName, Millis>, since: Millis) -> Vec<MemberName> {
+    times.iter().filter(|(_, at)| **at >= since).map(|(name, _)| name.clone()).collect()
+}
+
 /// Notes the end of [`run`], however that ends, and starts the cycle that publishes it.
 struct Running<'a>(&'a Heartbeats, &'a Events);
 
 impl Drop for Running<'_> {
     fn drop(&mut self) {
+        commit_watch::reset(self.0);
         let mut state = self.0.state.lock();
         (state.has_ended, state.silent_primary) = (true, None);
         self.1.post(Event::Poke("the end of the heartbeats"));
@@ -238,7 +272,9 @@ pub async fn run(ports: Ports, heartbeats: Arc<Heartbeats>, events: Events) {
     loop {
         let leader = heartbeats.armed_leader().await;
         if leader == ports.configuration.settings().me {
-            primary::watch_standbys(&ports, &heartbeats, &events, &leader).await;
+            let standbys = primary::watch_standbys(&ports, &heartbeats, &events, &leader);
+            select(pin!(commit_watch::run(&ports, &heartbeats, &events)), pin!(standbys)).await;
+            commit_watch::reset(&heartbeats);
         } else {
             standby::watch_primary(&ports, &heartbeats, &events, &leader).await;
         }
@@ -278,9 +314,10 @@ mod tests {
         let (heartbeats, member) = (Heartbeats::default(), view.members[0].name.clone());
         heartbeats.state.lock().armed_view = Some(Arc::new(view));
         heartbeats.answer(Some(Ping { from: "stranger".into(), has_missed: true }), Millis(5));
-        assert!(!heartbeats.is_reached_since(Millis(5)));
-        heartbeats.answer(Some(Ping { from: member, has_missed: true }), Millis(5));
-        assert!(heartbeats.is_reached_since(Millis(5)) && !heartbeats.is_reached_since(Millis(6)));
+        assert!(heartbeats.heard_since(Millis(5)).is_empty());
+        heartbeats.answer(Some(Ping { from: member.clone(), has_missed: true }), Millis(5));
+        assert_eq!(heartbeats.heard_since(Millis(5)), [member]);
+        assert!(heartbeats.heard_since(Millis(6)).is_empty());
         assert!(heartbeats.pinged_since(Millis(0)).is_empty());
     }
 

@@ -1,12 +1,15 @@
 //! The primary's part: it rewrites its lock while its standbys may take it for dead, and steps down if it cannot.
+//!
+//! One that gives way only reads the lock, and steps down when that is gone.
 
 use crate::events::Events;
 use crate::heartbeat::{Heartbeats, ROUNDS, round_ms, standby_watch};
+use crate::lease::Lease;
 use crate::rules::sync::is_same_name;
 use crate::task::stop::{immediate_stop, stop_or_report};
 use futures::FutureExt;
 use futures::future::{Fuse, FusedFuture};
-use hathi_dcs::{Deadline, MemberName, Role};
+use hathi_dcs::{DcsError, Deadline, MemberName, Role};
 use hathi_model::effects::StopRequest;
 use hathi_model::event::Event;
 use hathi_model::fast_failover::{STEP_DOWN_ROUNDS, check_watched};
@@ -30,10 +33,7 @@ pub async fn watch_standbys(
     let (lease, mut armed_at) = (&heartbeats.lease, ports.clock.now());
     // One rewrite at a time. It may outlast many rounds, so that a slow DCS still counts as one that answers.
     let mut rewrite = std::pin::pin!(Fuse::terminated());
-    let (mut unheard_rounds, mut is_isolated) = (0, false);
-    // Rounds for which an isolation still lasts. Pings that waited in the network arrive when a cut heals, and say
-    // nothing about a successor.
-    let mut isolated_rounds: u64 = 0;
+    let (mut unheard_rounds, mut isolation) = (0, Isolation::default());
     while let Some(view) = heartbeats.view_led_by(me) {
         let (settings, round_ms, now) =
             (ports.configuration.settings(), round_ms(ports, heartbeats), ports.clock.now());
@@ -62,11 +62,12 @@ pub async fn watch_standbys(
         let may_rewrite =
             !lease.is_stuck(now, settings.timing) && !is_mutated(Mutation::NeverRewritesLock);
         if may_be_revoked && may_rewrite && rewrite.is_terminated() {
-            rewrite.set(
-                lease.rewrite(ports, Deadline(now.plus(settings.timing.retry_timeout_ms()))).fuse(),
-            );
+            let by = Deadline(now.plus(settings.timing.retry_timeout_ms()));
+            rewrite.set(defend_lock(ports, lease, by).fuse());
         }
         unheard_rounds = if may_be_revoked { unheard_rounds + 1 } else { 0 };
+        let gave_way = lease.gives_way() && settings.fast_failover == FastFailoverMode::On;
+        let had_lease = lease.until(now).is_some();
         let mut round_end = ports.clock.sleep_until(now.plus(round_ms)).fuse();
         let end = Deadline(now.plus(round_ms));
         let mut watch =
@@ -77,10 +78,11 @@ pub async fn watch_standbys(
                 result = rewrite => match result {
                     // The rewrite may have taken back a lock that a successor has had meanwhile.
                     Ok(()) if unheard_rounds > 1 => {
-                        (unheard_rounds, isolated_rounds) = (0, 0);
+                        (unheard_rounds, isolation.rounds) = (0, 0);
                         events.post(Event::Lease);
                     }
-                    Ok(()) => (unheard_rounds, isolated_rounds) = (0, 0),
+                    Ok(()) => (unheard_rounds, isolation.rounds) = (0, 0),
+                    Err(error) if error.says_not_owner() && gave_way => break,
                     Err(error) if error.says_not_owner() => events.post(Event::Lease),
                     Err(_) => {}
                 },
@@ -89,6 +91,10 @@ pub async fn watch_standbys(
         }
         // Without a lease the cycles decide, and an isolated primary stays so until they have.
         if lease.until(ports.clock.now()).is_none() {
+            // They may be waiting for the server that hangs.
+            if gave_way && had_lease && !ports.configuration.settings().pause {
+                step_down(ports, heartbeats, events).await;
+            }
             continue;
         }
         let silence_ms = match settings.fast_failover {
@@ -99,26 +105,59 @@ pub async fn watch_standbys(
         };
         // If any member is heard, it is more likely that this machine is busy, or that one machine has died: a
         // synchronous standby that led the DCS.
-        let is_reached = heartbeats.is_reached_since(silent_since);
-        let is_cut_off = silence_ms >= ROUNDS * round_ms && !is_reached;
-        isolated_rounds = if is_cut_off { ROUNDS } else { isolated_rounds.saturating_sub(1) };
-        if is_isolated != (isolated_rounds > 0) {
-            is_isolated = !is_isolated;
-            ports.publish.report(if is_isolated {
-                HeartbeatEvent::Isolated
-            } else {
-                HeartbeatEvent::Reconnected
-            });
-        }
-        if silence_ms >= stop_after_ms(&settings, round_ms) && !is_mutated(Mutation::NeverStepsDown)
-        {
+        let reached_by = heartbeats.heard_since(silent_since);
+        let is_cut_off = silence_ms >= ROUNDS * round_ms && reached_by.is_empty();
+        let is_alone = heartbeats.state.lock().standby_watch.are_all_missed();
+        isolation.note_round(ports, is_cut_off, is_alone);
+        // A disk that hangs may take the DCS with it, so the revocation cannot be seen here. The pings announce it.
+        let announces = |voter: &MemberName| {
+            is_silent(voter) && reached_by.iter().any(|name| is_same_name(name, voter))
+        };
+        let is_announced =
+            gave_way && view.sync.as_ref().is_some_and(|it| it.value.is_blocking_set(announces));
+        let limit_ms =
+            if is_announced { ROUNDS * round_ms } else { stop_after_ms(&settings, round_ms) };
+        if silence_ms >= limit_ms && !is_mutated(Mutation::NeverStepsDown) {
             rewrite.set(Fuse::terminated());
-            step_down(ports, heartbeats).await;
-            events.post(Event::Lease);
+            step_down(ports, heartbeats, events).await;
         }
     }
-    if is_isolated {
-        ports.publish.report(HeartbeatEvent::Reconnected);
+    isolation.rounds = 0;
+    isolation.note_round(ports, false, false);
+}
+
+/// Defeats the revocations that are under way, unless this primary gives way.
+async fn defend_lock(ports: &Ports, lease: &Lease, by: Deadline) -> Result<(), DcsError> {
+    if lease.gives_way() { lease.read(ports, by).await } else { lease.rewrite(ports, by).await }
+}
+
+/// What a primary that hears neither its standbys nor the DCS has done about its clients.
+#[derive(Default)]
+struct Isolation {
+    /// Rounds for which it still lasts. Pings that waited in the network arrive when a cut heals, and say nothing about a
+    /// successor.
+    rounds: u64,
+    is_reported: bool,
+    has_locked_out: bool,
+}
+
+impl Isolation {
+    /// Turns the clients away, or admits them again. A successor may confirm commits in a moment, and no client must read
+    /// old rows here afterwards. `is_alone`: not even the machine of a standby answers, so it is more than their agents
+    /// that are away.
+    fn note_round(&mut self, ports: &Ports, is_cut_off: bool, is_alone: bool) {
+        self.rounds = if is_cut_off { ROUNDS } else { self.rounds.saturating_sub(1) };
+        let lasts = self.rounds > 0;
+        if std::mem::replace(&mut self.is_reported, lasts) != lasts {
+            let event = if lasts { HeartbeatEvent::Isolated } else { HeartbeatEvent::Reconnected };
+            ports.publish.report(event);
+        }
+        let locks_out = lasts
+            && (is_alone || self.has_locked_out)
+            && !is_mutated(Mutation::IsolatedPrimaryServes);
+        if std::mem::replace(&mut self.has_locked_out, locks_out) != locks_out {
+            ports.postgres.lock_out_clients(locks_out);
+        }
     }
 }
 
@@ -141,10 +180,11 @@ fn stop_after_ms(settings: &HaSettings, round_ms: u64) -> u64 {
 /// The stop is immediate, and `synchronous_standby_names` stays as it is: with an empty one every waiting commit would
 /// succeed. A fast stop would wait for the standbys, and would archive the segment in which the timelines part. Like
 /// the guard's stop, it does not wait for the script `before_stop`.
-async fn step_down(ports: &Ports, heartbeats: &Heartbeats) {
+async fn step_down(ports: &Ports, heartbeats: &Heartbeats, events: &Events) {
     ports.publish.report(HeartbeatEvent::SteppedDown);
     heartbeats.lease.end_locally();
     ports.postgres.set_role(Role::Demoted);
     // If the stop fails, the guard is still armed.
     let _ = stop_or_report(ports, StopRequest { prepared: true, ..immediate_stop() }).await;
+    events.post(Event::Lease);
 }

@@ -1,6 +1,7 @@
-//! A standby's part: it pings the primary, and revokes the leader lock of a dead one.
+//! A standby's part: it pings the primary, and revokes the leader lock of one that is dead or confirms no commit.
 
 use crate::events::Events;
+use crate::heartbeat::stall_evidence::StallEvidence;
 use crate::heartbeat::{Heartbeats, ROUNDS, round_ms};
 use crate::rules::sync::is_same_name;
 use futures::FutureExt;
@@ -15,6 +16,7 @@ use hathi_model::ports::Ports;
 use hathi_model::settings::FastFailoverMode;
 use hathi_model::testing::mutation::{Mutation, is_mutated};
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 /// Number of other members that a round asks during the election, which needs the time of their agents.
 const ASKED_IN_ELECTION: usize = 3;
@@ -22,10 +24,11 @@ const ASKED_IN_ELECTION: usize = 3;
 /// What a standby knows of the present silence of its primary.
 #[derive(Default)]
 struct Silence {
-    /// Rounds in a row in which the agent did not answer.
+    /// Rounds in a row in which the agent did not answer, or gave way.
     unanswered: u64,
-    /// Unanswered rounds since the last sign of life: a connection to PostgreSQL, or a write of the lock.
+    /// Those since the last sign of life, such as a write of the lock. A stall counts once it is overdue.
     rounds: u64,
+    stall: StallEvidence,
     /// For each other member, the rounds in a row of this silence in which it did not answer.
     unanswered_by_others: BTreeMap<MemberName, u64>,
     /// The lock as it was when `rounds` began to count.
@@ -38,6 +41,27 @@ struct Silence {
 }
 
 impl Silence {
+    /// `counts`: the round counts towards a revocation; `None`: all is well.
+    fn note_round(
+        &mut self,
+        counts: Option<bool>,
+        stall: StallEvidence,
+        others: &[(MemberName, Option<Heartbeat>)],
+    ) {
+        for (name, answer) in others {
+            let rounds = self.unanswered_by_others.entry(name.clone()).or_default();
+            *rounds = if answer.is_some() { 0 } else { *rounds + 1 };
+        }
+        let unanswered = self.unanswered + 1;
+        *self = match counts {
+            None => Self::default(),
+            Some(false) => Self { unanswered, stall, ..Self::default() },
+            Some(true) => {
+                Self { unanswered, stall, rounds: self.rounds + 1, ..std::mem::take(self) }
+            }
+        };
+    }
+
     /// False for a ttl after a revocation. After that, a primary that stays silent may have taken its lock back.
     fn may_revoke(&self, ports: &Ports, now: Millis) -> bool {
         let ttl_ms = ports.configuration.settings().timing.ttl_ms();
@@ -82,6 +106,7 @@ pub async fn watch_primary(
         let is_bound = || ports.promises.current_promise(end.0).is_some();
         if silence.rounds + 1 >= ROUNDS
             && silence.may_revoke(ports, end.0)
+            && !silence.stall.is_too_young()
             && !is_bound()
             && revoke_if_unchanged(ports, primary, &mut silence, is_agreed, round_ms).await
         {
@@ -116,7 +141,7 @@ async fn run_round(
     ports: &Ports,
     heartbeats: &Heartbeats,
     events: &Events,
-    view: &ClusterView,
+    view: &Arc<ClusterView>,
     silence: &mut Silence,
     end: Deadline,
 ) -> bool {
@@ -126,7 +151,9 @@ async fn run_round(
     // A primary that this standby has left must not conclude that all is well.
     let is_detached =
         heartbeats.state.lock().detachment.as_ref().is_some_and(|it| it.from == primary.name);
-    let ping = Ping { from: me.clone(), has_missed: has_missed || is_detached };
+    let mut stall = std::mem::take(&mut silence.stall);
+    let may_revoke = has_missed && !stall.lacks_trial();
+    let ping = Ping { from: me.clone(), has_missed: may_revoke || is_detached };
     let mut agent = ports.peers.heartbeats(Vec::from_iter(address(primary)), Some(ping), end);
     let second_opinions = async {
         let Some(conn_url) = primary.data.conn_url.as_ref().filter(|_| has_missed) else {
@@ -152,24 +179,21 @@ async fn run_round(
         let others = ports.peers.heartbeats(others, None, end);
         futures::join!(postgres, others.collect::<Vec<_>>())
     };
-    let (answer, (is_postgres_alive, others)) = futures::join!(agent.next(), second_opinions);
+    let signs = OptionFuture::from(has_missed.then(|| stall.collect(ports, view, end)));
+    let (answer, (is_machine_alive, others), signs) =
+        futures::join!(agent.next(), second_opinions, signs);
     if let Some((_, Some(heartbeat))) = &answer {
         heartbeats.set_ping_refused(heartbeat.refuses_ping, events);
         ask_about_promises(ports, heartbeats, Vec::from_iter(address(primary)), end).await;
     }
-    for (name, answer) in &others {
-        let rounds = silence.unanswered_by_others.entry(name.clone()).or_default();
-        *rounds = if answer.is_some() { 0 } else { *rounds + 1 };
-    }
-    let unanswered = silence.unanswered + 1;
-    match answer {
-        Some((_, None)) if is_postgres_alive => {
-            *silence = Silence { unanswered, ..Silence::default() }
-        }
-        Some((_, None)) => (silence.unanswered, silence.rounds) = (unanswered, silence.rounds + 1),
-        // A primary without an address cannot be watched.
-        Some((_, Some(_))) | None => *silence = Silence::default(),
-    }
+    // A primary without an address cannot be watched.
+    let answer = answer.map_or(Some(Heartbeat::default()), |(_, answer)| answer);
+    let counts = match &answer {
+        Some(heartbeat) if !heartbeat.gives_way => None,
+        None if !is_machine_alive => Some(true),
+        _ => Some(stall.note(answer.is_some(), signs.unwrap_or_default())),
+    };
+    silence.note_round(counts, stall, &others);
     let silent = silence.unanswered_by_others.iter().filter(|(_, rounds)| **rounds > ROUNDS / 2);
     heartbeats.state.lock().silent_members = silent.map(|(name, _)| name.clone()).collect();
     is_agreed(view, &me, &others) || is_mutated(Mutation::RevokesAlone)
@@ -242,7 +266,8 @@ mod tests {
                 script.probes.clear();
                 script.accepts_connections = accepts;
             });
-            let (ports, view, (events, _queue)) = (scene.ports(), scene.view(), Events::new());
+            let (ports, view) = (scene.ports(), Arc::new(scene.view()));
+            let (events, _queue) = Events::new();
             let (heartbeats, mut silence) = (Heartbeats::default(), Silence::default());
             for _ in 0..4 {
                 let end = Deadline(scene.now().plus(200));
@@ -271,7 +296,8 @@ mod tests {
             script.view.members.extend(more);
             script.probes.clear();
         });
-        let (ports, view, (events, _queue)) = (scene.ports(), scene.view(), Events::new());
+        let (ports, view) = (scene.ports(), Arc::new(scene.view()));
+        let (events, _queue) = Events::new();
         let (heartbeats, end) = (Heartbeats::default(), Deadline(scene.now().plus(200)));
         let mut silence = Silence {
             unanswered: 5,

@@ -54,6 +54,15 @@ impl StandbyWatch {
         self.0.is_empty()
     }
 
+    /// True if each standby has been asked in vain.
+    pub fn are_all_missed(&self) -> bool {
+        self.0.values().all(|begun| *begun > ASK_ROUNDS)
+    }
+
+    pub fn names(&self) -> impl Iterator<Item = &MemberName> {
+        self.0.keys()
+    }
+
     pub fn note_sign_of_life(&mut self, name: &MemberName) {
         if let Some(begun) = self.0.get_mut(name) {
             *begun = 0;

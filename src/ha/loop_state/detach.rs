@@ -24,6 +24,8 @@ pub struct DetachState {
     pub silent_primary: Option<MemberName>,
     /// The other members that had fallen silent with it. An election waits for them only if it needs them.
     pub silent_members: Vec<MemberName>,
+    /// The commits of this primary had stopped when the cycle began, and it left its lock to the standbys.
+    pub gives_way: bool,
     /// The heartbeats of this member have ended, so the cluster is not armed.
     pub has_no_heartbeats: bool,
     /// The primary does not count the pings of this member, so the cluster is not armed.

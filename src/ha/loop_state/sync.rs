@@ -29,7 +29,7 @@ pub struct SyncTracking {
     pub not_awaited: Vec<MemberName>,
     /// The last answers of the standbys with a backlog, in that time.
     pub replay_samples: BTreeMap<MemberName, ReplaySample>,
-    /// The standbys that did not answer when the cycle began, each with the rounds that it had missed.
+    /// The standbys that did not answer or confirm when the cycle began, each with the rounds that it had missed.
     pub missed_rounds: BTreeMap<MemberName, u64>,
     /// What the WAL senders of such standbys have shown.
     pub stalls: BTreeMap<MemberName, Stall>,

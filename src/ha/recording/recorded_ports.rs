@@ -239,6 +239,11 @@ impl Peers for RecordedPorts {
     }
 
     /// No cycle calls this.
+    fn reacts_to_connection(&self, _: &str, _: Deadline) -> BoxFuture<'static, bool> {
+        Box::pin(std::future::ready(true))
+    }
+
+    /// No cycle calls this.
     fn accepts_connections(&self, conn_url: &str, by: Deadline) -> BoxFuture<'static, bool> {
         match &self.real {
             Some(real) => real.peers.accepts_connections(conn_url, by),

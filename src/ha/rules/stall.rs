@@ -10,10 +10,10 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Stall {
     /// The standby has lacked WAL at this position since then.
-    Suspected { written: Lsn, since: Millis },
-    /// The standby, last seen at `written`, is silent until it has the WAL up to `end`: the primary's position when the
+    Suspected { flushed: Lsn, since: Millis },
+    /// The standby, last seen at `flushed`, is silent until it has the WAL up to `end`: the primary's position when the
     /// sender last stood still.
-    Silent { written: Lsn, end: Lsn },
+    Silent { flushed: Lsn, end: Lsn },
 }
 
 /// One observation of such a WAL sender.
@@ -21,7 +21,7 @@ pub enum Stall {
 pub struct SenderFacts {
     pub at: Millis,
     /// The ends of the WAL of the standby and of the primary.
-    pub written: Lsn,
+    pub flushed: Lsn,
     pub end: Lsn,
     /// Rounds in a row without a sign of the standby's machine; 0: too few to mean anything.
     pub missed_rounds: u64,
@@ -30,21 +30,21 @@ pub struct SenderFacts {
 /// Returns the state after this observation; `None`: the standby lives, or holds no commit up. `timeout_ms`:
 /// the time of five rounds.
 pub fn next(before: Option<Stall>, facts: SenderFacts, timeout_ms: u64) -> Option<Stall> {
-    let SenderFacts { at, written, end, missed_rounds } = facts;
+    let SenderFacts { at, flushed, end, missed_rounds } = facts;
     match before {
         // An agent that answers again says nothing about this connection.
-        Some(Stall::Silent { written: then, end: wanted }) => {
+        Some(Stall::Silent { flushed: then, end: wanted }) => {
             // A primary whose commits wait for no standby may stay ahead of a slow one for ever.
-            let end = if written == then { end } else { wanted };
-            (written < wanted).then_some(Stall::Silent { written, end })
+            let end = if flushed == then { end } else { wanted };
+            (flushed < wanted).then_some(Stall::Silent { flushed, end })
         }
-        Some(Stall::Suspected { .. }) | None if missed_rounds == 0 || written >= end => None,
-        Some(Stall::Suspected { written: then, since }) if then == written => {
+        Some(Stall::Suspected { .. }) | None if missed_rounds == 0 || flushed >= end => None,
+        Some(Stall::Suspected { flushed: then, since }) if then == flushed => {
             // A live standby needs a round trip for the first WAL after an idle time.
             let is_silent = missed_rounds >= ROUNDS && at.since(since) >= timeout_ms / 3;
-            if is_silent { Some(Stall::Silent { written, end }) } else { before }
+            if is_silent { Some(Stall::Silent { flushed, end }) } else { before }
         }
-        Some(Stall::Suspected { .. }) | None => Some(Stall::Suspected { written, since: at }),
+        Some(Stall::Suspected { .. }) | None => Some(Stall::Suspected { flushed, since: at }),
     }
 }
 
@@ -56,9 +56,9 @@ mod tests {
     #[test]
     fn silence_needs_missed_rounds_and_a_sender_that_does_not_move() {
         let suspected =
-            |lsn, since| Some(Stall::Suspected { written: Lsn(lsn), since: Millis(since) });
-        let silent = |lsn, end| Some(Stall::Silent { written: Lsn(lsn), end: Lsn(end) });
-        for (what, before, written, missed_rounds, expected) in [
+            |lsn, since| Some(Stall::Suspected { flushed: Lsn(lsn), since: Millis(since) });
+        let silent = |lsn, end| Some(Stall::Silent { flushed: Lsn(lsn), end: Lsn(end) });
+        for (what, before, flushed, missed_rounds, expected) in [
             ("the first look", None, 90, 9, suspected(90, 1000)),
             ("it lacks nothing", None, 100, 9, None),
             ("it has not moved", suspected(90, 600), 90, 5, silent(90, 100)),
@@ -72,7 +72,7 @@ mod tests {
         ] {
             let facts = SenderFacts {
                 at: Millis(1000),
-                written: Lsn(written),
+                flushed: Lsn(flushed),
                 end: Lsn(100),
                 missed_rounds,
             };

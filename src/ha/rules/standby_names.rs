@@ -43,6 +43,15 @@ impl StandbyNames {
         }
     }
 
+    /// The number of standbys that have to confirm a commit.
+    pub fn needed(&self) -> usize {
+        match self {
+            Self::Empty => 0,
+            Self::All | Self::Placeholder => 1,
+            Self::List { num, .. } => *num as usize,
+        }
+    }
+
     /// The text as PostgreSQL reads it; sorted, and quoted where necessary.
     pub fn to_text(&self) -> String {
         match self {

@@ -31,12 +31,15 @@ pub fn find_silent(cycle: &mut Cycle<'_>) -> Vec<MemberName> {
     let tracking = &mut cycle.loop_state.sync;
     let before = std::mem::take(&mut tracking.stalls);
     let names: BTreeSet<&MemberName> = before.keys().chain(tracking.missed_rounds.keys()).collect();
+    // Standbys that fell silent together are given up together: only so does a cut of this primary differ from a death.
+    let fewest_rounds = tracking.missed_rounds.values().copied().min().unwrap_or(0);
     for name in names {
         let senders = cycle.pg.replication.senders.iter();
         let senders = senders.filter(|it| it.streaming && is_same_name(&it.name, name));
-        let Some(written) = senders.map(|sender| sender.written).max() else { continue };
-        let missed_rounds = tracking.missed_rounds.get(name).copied().unwrap_or(0);
-        let facts = SenderFacts { at, written, end, missed_rounds };
+        let Some(flushed) = senders.map(|sender| sender.flushed).max() else { continue };
+        let missed_rounds =
+            if tracking.missed_rounds.contains_key(name) { fewest_rounds } else { 0 };
+        let facts = SenderFacts { at, flushed, end, missed_rounds };
         if let Some(stall) = stall::next(before.get(name).copied(), facts, timeout_ms) {
             tracking.stalls.insert(name.clone(), stall);
         }

@@ -22,7 +22,7 @@ pub fn wanted_count(settings: &HaSettings) -> u32 {
 }
 
 /// Chooses the synchronous standbys, the preferred ones first. The `silent` ones are left out, but the voters among them stay
-/// where a wait is better than too few standbys.
+/// where a wait is better than no standby.
 pub fn choose(
     settings: &HaSettings,
     view: &ClusterView,
@@ -32,11 +32,8 @@ pub fn choose(
     let chosen = choose_without(settings, view, pg, silent);
     // If several standbys are silent at once, the fault is more likely here. Commits that this machine alone has would be in
     // danger, and no other member could be elected after its death.
-    let may_be_cut_off = silent.len() > 1
-        && (chosen.len() as u64) < u64::from(wanted_count(settings))
-        && !is_mutated(Mutation::CutPrimaryGoesOnAlone);
-    let has_to_wait = settings.synchronous.strict && chosen.is_empty();
-    if !may_be_cut_off && !has_to_wait {
+    let may_be_cut_off = silent.len() > 1 && !is_mutated(Mutation::CutPrimaryGoesOnAlone);
+    if !chosen.is_empty() || !(may_be_cut_off || settings.synchronous.strict) {
         return chosen;
     }
     let mut left_out = silent.to_vec();

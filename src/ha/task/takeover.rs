@@ -68,11 +68,7 @@ pub async fn wait_for_standbys(ports: &Ports) -> Option<Millis> {
 
 /// True if as many synchronous standbys stream as a commit waits for.
 fn can_confirm(replication: &ReplicationStatus) -> bool {
-    let needed = match StandbyNames::parse(&replication.names) {
-        StandbyNames::Empty => 0,
-        StandbyNames::All | StandbyNames::Placeholder => 1,
-        StandbyNames::List { num, .. } => num as usize,
-    };
+    let needed = StandbyNames::parse(&replication.names).needed();
     let streaming = replication.senders.iter().filter(|sender| sender.streaming);
     let confirming = streaming.filter(|it| matches!(it.sync_state.as_str(), "sync" | "quorum"));
     replication.commit == SynchronousCommit::Local || confirming.count() >= needed

@@ -808,6 +808,10 @@ impl Peers for TestPorts {
         .boxed()
     }
 
+    fn reacts_to_connection(&self, conn_url: &str, by: Deadline) -> BoxFuture<'static, bool> {
+        self.accepts_connections(conn_url, by)
+    }
+
     fn accepts_connections(&self, _: &str, _: Deadline) -> BoxFuture<'static, bool> {
         Box::pin(std::future::ready(self.with(|script| script.accepts_connections)))
     }

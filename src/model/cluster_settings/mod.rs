@@ -165,11 +165,14 @@ settings! {
                  means all of that kind. | no such key.";
         }
         /// Seconds; 0: fail over at once if another member can take over.
-        primary_start_timeout: u32 = seconds {
+        primary_start_timeout: u32,
+        /// The document sets a time, which wins over the times of fast failover.
+        has_start_timeout: bool = start_timeout {
             "primary_start_timeout" | "master_start_timeout" = 300 =>
                 "seconds | | at once | The time that a crashed primary is given to restart before another member \
                  takes over. With 0 another member takes over at once, if one can. A primary that hangs for this \
-                 time, and for at least `ttl`, is replaced. The second name is an older alias.";
+                 time, and for at least `ttl`, is replaced. Fast failover does not wait for the default. The second \
+                 name is an older alias.";
         }
         /// Seconds that a stop may take before it turns immediate; 0: no limit.
         primary_stop_timeout: u32 = seconds {

@@ -69,6 +69,12 @@ pub(super) fn bytes(setting: &Setting<'_>) -> u64 {
     setting.read(|entry| entry.integer(BaseUnit::Bytes, 0)).unsigned_abs()
 }
 
+/// Reads seconds, and whether the document has a value that asks for a wait.
+pub(super) fn start_timeout(setting: &Setting<'_>) -> (u32, bool) {
+    let seconds = seconds(setting);
+    (seconds, seconds > 0 && setting.entry.is_present())
+}
+
 /// Reads whole seconds, or a time with a unit, such as `2h`.
 pub(super) fn seconds(setting: &Setting<'_>) -> u32 {
     saturated(setting.read(|entry| entry.integer(BaseUnit::Seconds, 0)))

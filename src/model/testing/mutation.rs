@@ -160,6 +160,18 @@ pub enum Mutation {
     OverwritesSuccessor,
     /// A primary that is cut from its standbys does not write its lock.
     NeverRewritesLock,
+    /// A primary whose commits have stopped keeps its lock.
+    NeverGivesWay,
+    /// A primary waits out no stall.
+    GivesWayAtOnce,
+    /// A primary that gives way creates its revoked lock again.
+    TakesLockBack,
+    /// A standby replaces a stalled primary without trying whether commits would pass here.
+    RevokesUntried,
+    /// A standby replaces a primary whose WAL still arrives.
+    IgnoresArrivingWal,
+    /// A primary that hears nothing serves its clients until it stops.
+    IsolatedPrimaryServes,
     /// A primary that hears nothing goes on until its lease ends.
     NeverStepsDown,
     /// A primary does not wait for an election of the DCS.

@@ -67,7 +67,10 @@ impl DiskHealth {
 }
 
 /// Writes and syncs a small file. Does nothing until the data directory has whole data.
-fn write(data_dir: &Path) -> std::io::Result<()> {
+///
+/// # Errors
+/// Those of the disk.
+pub fn write(data_dir: &Path) -> std::io::Result<()> {
     if !crate::accepts_agent_files(data_dir) {
         return Ok(());
     }

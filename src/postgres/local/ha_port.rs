@@ -9,6 +9,7 @@ use hathi_model::delta_copy::{DeltaRefusal, DeltaRequest};
 use hathi_model::effects::{
     AbandonedReceivers, CloneMethod, PgError, StartMode, StartOutcome, StopProgress, StopRequest,
 };
+use hathi_model::heartbeat::{StallCause, WalSample};
 use hathi_model::observation::{ControlData, DivergedData, Observation};
 use hathi_model::operation::Operations;
 use hathi_model::ports::Postgres;
@@ -25,6 +26,22 @@ use hathi_postgres_lifecycle::prewarm;
 impl Postgres for LocalPostgres {
     async fn observe(&self, by: Deadline) -> Observation {
         timed("observe", self.observer.observe_server(by)).await
+    }
+
+    async fn sample_wal(&self, by: Deadline) -> WalSample {
+        self.monitor.sample_wal(by).await
+    }
+
+    async fn find_wal_wait(&self, by: Deadline) -> Option<StallCause> {
+        self.monitor.find_wal_wait(by).await
+    }
+
+    async fn can_write(&self, by: Deadline) -> bool {
+        self.data_dir.can_write(by).await
+    }
+
+    fn lock_out_clients(&self, yes: bool) {
+        self.config_files.lock_out_clients(yes);
     }
 
     async fn control(&self, by: Deadline) -> Option<ControlData> {

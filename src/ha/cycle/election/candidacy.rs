@@ -9,13 +9,17 @@ use crate::failsafe;
 use crate::rules::election_refusal::ElectionRefusal;
 use hathi_dcs::{Fitness, Unfit};
 use hathi_model::observation::ServerStatus;
+use hathi_model::settings::FastFailoverMode;
 use hathi_model::testing::mutation::{Mutation, is_mutated};
 
 /// Checks whether this member may lead. The first rule that forbids it decides.
 pub async fn check(cycle: &mut Cycle<'_>) -> Result<(), ElectionRefusal> {
     let now = cycle.now();
     let ttl = cycle.settings.timing.ttl_ms();
-    if cycle.loop_state.election.is_abstaining(now, ttl) {
+    let has_given_way = cycle.pg.is_primary
+        && cycle.loop_state.detach.gives_way
+        && cycle.settings.fast_failover == FastFailoverMode::On;
+    if has_given_way || cycle.loop_state.election.is_abstaining(now, ttl) {
         return Err(ElectionRefusal::Abstaining);
     }
     // Only a fault of its machine keeps a running primary from the lock.

@@ -2,6 +2,7 @@
 
 pub mod access_check;
 pub mod commit_wait;
+mod lockout;
 pub mod passfile;
 pub mod start_record;
 pub mod synchronized_standby_slots;

@@ -173,6 +173,13 @@ impl DataDirectory {
         });
     }
 
+    /// True if a small write has reached the disk by `by`.
+    pub async fn can_write(&self, by: Deadline) -> bool {
+        let data_dir = self.server.settings().data_dir.clone();
+        let write = move || hathi_postgres_data_dir::disk_health::write(&data_dir).is_ok();
+        read_in_turn(&self.note_writer, by, write).await == Some(true)
+    }
+
     /// Reads from `pg_wal`. `None`: not by `by`.
     pub(crate) async fn read_wal<T: Send + 'static>(
         &self,

@@ -4,6 +4,7 @@ pub mod checks;
 mod clock_step;
 pub mod reasons;
 pub mod standby_status;
+mod wal_sample;
 
 use crate::citus::is_shard_slot;
 use crate::directory::DataDirectory;
@@ -24,6 +25,7 @@ use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use tokio_postgres::SimpleQueryRow;
 use tokio_postgres::error::SqlState;
 
 /// Time in milliseconds that an observation waits for the marks of the archiver.
@@ -103,8 +105,23 @@ impl Monitor {
         self.last_known().is_primary == Some(true)
     }
 
-    /// Runs the monitoring query over the long-lived connection. A broken connection is replaced once.
+    /// Runs the monitoring query.
     pub async fn query_row(&self, by: Deadline) -> Result<MonitoringRow, SqlError> {
+        let known = self.last_known().row;
+        let rows = self.query(&monitoring::query(known.as_ref()), by).await?;
+        let settings = self.server.settings();
+        rows.first()
+            .and_then(|row| monitoring::parse(row, known.as_ref(), settings.copied_slots()))
+            .map(|row| self.without_shard_slots(row))
+            .ok_or_else(|| SqlError::Other("the row could not be read".into()))
+    }
+
+    /// Runs a query over the long-lived connection. A broken connection is replaced once.
+    pub(crate) async fn query(
+        &self,
+        sql: &str,
+        by: Deadline,
+    ) -> Result<Vec<SimpleQueryRow>, SqlError> {
         let mut guard = self.supervisor.session.lock(by).await?;
         loop {
             let is_old = guard.is_some();
@@ -112,18 +129,8 @@ impl Monitor {
                 Some(session) => session,
                 closed @ None => closed.insert(self.open_session(by).await?),
             };
-            let known = self.last_known().row;
-            match session.read(&monitoring::query(known.as_ref()), by).await {
-                Ok(rows) => {
-                    let settings = self.server.settings();
-                    return rows
-                        .first()
-                        .and_then(|row| {
-                            monitoring::parse(row, known.as_ref(), settings.copied_slots())
-                        })
-                        .map(|row| self.without_shard_slots(row))
-                        .ok_or_else(|| SqlError::Other("the row could not be read".into()));
-                }
+            match session.read(sql, by).await {
+                Ok(rows) => return Ok(rows),
                 // A new login costs more, and may have to wait for a lock, so a slow session is kept.
                 Err(why @ SqlError::TimedOut { .. }) => return Err(why),
                 Err(why) if why.code() == Some(SqlState::QUERY_CANCELED.code()) => return Err(why),
@@ -173,7 +180,7 @@ impl Monitor {
         let target = self.supervisor.reachable_settings().monitoring_target();
         async move {
             let session = Session::open(&target, by).await?;
-            session.run(monitoring::PREPARE, by).await?;
+            session.run(&[monitoring::PREPARE, wal_sample::PREPARE].join(";"), by).await?;
             Ok(session)
         }
     }

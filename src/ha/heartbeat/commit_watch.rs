@@ -1,0 +1,186 @@
+//! The primary finds out whether commits pass, and gives way if they do not.
+//!
+//! The outcome counts, and not its cause: work waits, and the position up to which commits are confirmed stands still.
+//! The cheaper remedy comes first. The cycles go on without the standbys that do not confirm, and if that helps, the
+//! primary ceases to give way before its standbys have counted their rounds.
+
+use crate::events::Events;
+use crate::heartbeat::{Heartbeats, round_ms};
+use crate::loop_state::LoopState;
+use crate::rules::standby_names::StandbyNames;
+use futures::FutureExt;
+use hathi_dcs::{Deadline, Lsn};
+use hathi_model::event::Event;
+use hathi_model::fast_failover::{ROUNDS, STALL_ROUNDS};
+use hathi_model::ha_settings::HaSettings;
+use hathi_model::heartbeat::{HeartbeatEvent, StallCause, WalSample};
+use hathi_model::ports::Ports;
+use hathi_model::task::TaskKind;
+use hathi_model::testing::mutation::{Mutation, is_mutated};
+
+/// Rounds for which a stall is waited out. The standbys count the rest of [`STALL_ROUNDS`].
+pub const TOLERATED_ROUNDS: u64 = STALL_ROUNDS - ROUNDS;
+/// Rounds between two samples of an idle server.
+const IDLE_ROUNDS: u64 = 4;
+
+/// What one round has shown.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Flow {
+    /// Commits are confirmed up to this position, which is a new one.
+    Passes(Lsn),
+    /// Nothing is known to wait.
+    Rests,
+    Stalls(StallCause),
+}
+
+/// The stall of this primary's commits, if there is one.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct CommitWatch {
+    /// The position up to which commits were last confirmed; `None`: they have not passed here yet.
+    confirmed: Option<Lsn>,
+    cause: Option<StallCause>,
+    rounds: u64,
+}
+
+impl CommitWatch {
+    fn note(&mut self, flow: Flow) {
+        match flow {
+            Flow::Passes(lsn) => *self = Self { confirmed: Some(lsn), ..Self::default() },
+            Flow::Rests => (self.cause, self.rounds) = (None, 0),
+            // If no commit has passed since the last change of the leader, another one is not likely to help.
+            Flow::Stalls(_) if self.confirmed.is_none() => {}
+            Flow::Stalls(cause) => (self.cause, self.rounds) = (Some(cause), self.rounds + 1),
+        }
+    }
+
+    /// Returns why this primary gives way, if it does.
+    fn reason_to_give_way(&self, settings: &HaSettings) -> Option<StallCause> {
+        let has_users_limit = |cause: &StallCause| match cause {
+            StallCause::Crash | StallCause::Hang => settings.has_start_timeout,
+            StallCause::Disk => settings.primary_disk_timeout_ms > 0,
+            StallCause::Standbys => false,
+        };
+        // The sessions are lost already. A recovery that ends while the standbys count is quicker than a failover.
+        let is_due = |cause: &StallCause| {
+            self.rounds >= TOLERATED_ROUNDS
+                || *cause == StallCause::Crash
+                || is_mutated(Mutation::GivesWayAtOnce)
+        };
+        let applies = !settings.pause && !is_mutated(Mutation::NeverGivesWay);
+        self.cause.filter(|cause| applies && is_due(cause) && !has_users_limit(cause))
+    }
+
+    /// Returns the rounds that each standby counts as having missed. Those whose WAL sender stands still are thus given
+    /// up just after [`TOLERATED_ROUNDS`].
+    pub fn unconfirmed_rounds(&self) -> u64 {
+        let waits = self.cause == Some(StallCause::Standbys);
+        if waits { (self.rounds + ROUNDS).saturating_sub(TOLERATED_ROUNDS + 1) } else { 0 }
+    }
+}
+
+/// True while the agent itself stops the commits, for a restart or a change of the leader.
+pub fn is_stop_planned(state: &LoopState) -> bool {
+    let is_recovery = |kind| matches!(kind, TaskKind::StartAsPrimary | TaskKind::SingleUser);
+    state.task.is_some_and(|task| !is_recovery(task.kind))
+        || state.recovery.start_timeout_ms.is_some()
+        || state.upgrade_idle_since.is_some()
+        || state.restore.has_part
+}
+
+/// Returns the position up to which commits are confirmed; `None`: too few of the standbys are connected.
+fn confirmed_position(names: &str, flushed: Lsn, mut of_standbys: Vec<Lsn>) -> Option<Lsn> {
+    of_standbys.sort_unstable_by(|one, other| other.cmp(one));
+    match StandbyNames::parse(names).needed().checked_sub(1) {
+        Some(last) => of_standbys.get(last).copied(),
+        None => Some(flushed),
+    }
+}
+
+async fn measure(ports: &Ports, before: CommitWatch, by: Deadline) -> Flow {
+    let (inserted, flushed, confirmed) = match ports.postgres.sample_wal(by).await {
+        WalSample::Primary { inserted, flushed, names, confirmed } => {
+            (inserted, flushed, confirmed_position(&names, flushed, confirmed))
+        }
+        WalSample::Down => return Flow::Stalls(StallCause::Crash),
+        WalSample::Silent => return Flow::Stalls(StallCause::Hang),
+        // The session may wait for the same disk.
+        WalSample::Unknown if before.cause == Some(StallCause::Disk) => {
+            return Flow::Stalls(StallCause::Disk);
+        }
+        WalSample::Standby { .. } | WalSample::Unknown => return Flow::Rests,
+    };
+    match confirmed {
+        Some(lsn) if confirmed > before.confirmed => return Flow::Passes(lsn),
+        Some(lsn) if lsn >= inserted => return Flow::Rests,
+        Some(_) | None => {}
+    }
+    let lacks_confirmation = confirmed < Some(flushed);
+    // A client that has given up its wait has got no commit either.
+    if lacks_confirmation && before.cause == Some(StallCause::Standbys) {
+        return Flow::Stalls(StallCause::Standbys);
+    }
+    match ports.postgres.find_wal_wait(by).await {
+        // A session may ask for more than the cluster does, such as the replay.
+        Some(StallCause::Standbys) if !lacks_confirmation => Flow::Rests,
+        cause => cause.map_or(Flow::Rests, Flow::Stalls),
+    }
+}
+
+/// Takes one round into the watch, and shows the result to the standbys.
+fn conclude(ports: &Ports, heartbeats: &Heartbeats, events: &Events, flow: Flow) {
+    let (settings, lease) = (ports.configuration.settings(), &heartbeats.lease);
+    if lease.until(ports.clock.now()).is_none() {
+        return;
+    }
+    let watch = {
+        let mut state = heartbeats.state.lock();
+        if state.is_stop_planned {
+            state.commit_watch = CommitWatch::default();
+        } else {
+            state.commit_watch.note(flow);
+        }
+        state.commit_watch
+    };
+    if (super::SUSPECT_ROUNDS..=2 * ROUNDS).contains(&watch.unconfirmed_rounds()) {
+        events.post(Event::Poke("commits that are not confirmed"));
+    }
+    let reason = watch.reason_to_give_way(&settings);
+    if !lease.set_gives_way(reason.is_some())
+        && let Some(cause) = reason
+    {
+        ports.publish.report(HeartbeatEvent::Stalled(cause));
+    }
+}
+
+/// Forgets the stall, and the commits before it.
+pub fn reset(heartbeats: &Heartbeats) {
+    heartbeats.state.lock().commit_watch = CommitWatch::default();
+    heartbeats.lease.set_gives_way(false);
+}
+
+/// Watches the commits of this leader, until it is dropped.
+pub async fn run(ports: &Ports, heartbeats: &Heartbeats, events: &Events) {
+    loop {
+        let (round_ms, mut began) = (round_ms(ports, heartbeats), ports.clock.now());
+        let before = heartbeats.state.lock().commit_watch;
+        let by = Deadline(began.plus(STALL_ROUNDS * round_ms));
+        let mut sample = std::pin::pin!(measure(ports, before, by).fuse());
+        let flow = loop {
+            futures::select_biased! {
+                flow = sample => break flow,
+                () = ports.clock.sleep_until(began.plus(round_ms)).fuse() => {
+                    conclude(ports, heartbeats, events, Flow::Stalls(StallCause::Hang));
+                    began = ports.clock.now();
+                }
+            }
+        };
+        conclude(ports, heartbeats, events, flow);
+        if heartbeats.lease.gives_way() && heartbeats.state.lock().is_lock_free {
+            // The election waits for no member that gives way. If it does need this one, it gets its answer later.
+            ports.clock.sleep_until(began.plus(STALL_ROUNDS * round_ms)).await;
+            reset(heartbeats);
+        }
+        let rounds = if flow == Flow::Rests { IDLE_ROUNDS } else { 1 };
+        ports.clock.sleep_until(began.plus(rounds * round_ms)).await;
+    }
+}

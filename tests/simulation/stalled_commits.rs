@@ -1,0 +1,149 @@
+//! Calm clusters in which one fault stops the commits, or seems to. (INV-64)
+
+use crate::absent_standbys::Run;
+use crate::world::{MS, SECOND, World};
+use hathi_dcs::Lsn;
+use hathi_model::heartbeat::WalSample;
+use hathi_model::settings::SynchronousMode::{Priority, Quorum};
+use hathi_model::testing::mutation::{Mutation, set_mutation};
+
+const SEEDS: u64 = 12;
+/// The model promotes in up to 400 ms and detaches in up to 200, and a real standby is quicker.
+const BOUND: u64 = 5 * SECOND;
+
+impl World {
+    pub fn wal_sample(&self, node: usize) -> WalSample {
+        let (server, flushed) =
+            (&self.nodes[node].server, Lsn(self.tip(node).map_or(0, |it| it.lsn)));
+        if server.recovering {
+            return WalSample::Standby { received: flushed };
+        }
+        if self.single_faults.overloaded == Some(node) {
+            return WalSample::Silent;
+        }
+        let senders = self.replication(node).senders.into_iter();
+        let confirmed =
+            senders.filter(|it| it.sync_state != "async").map(|it| it.flushed).collect();
+        let inserted = Lsn(flushed.0 + u64::from(server.wal_hangs));
+        WalSample::Primary { inserted, flushed, names: server.names.clone(), confirmed }
+    }
+}
+
+/// Begins or ends a fault on one node.
+type Fault = fn(&mut World, usize, bool);
+
+const SERVER_HANGS: Fault = |world, node, on| match on {
+    true => world.server(node).frozen = true,
+    false => world.thaw_postgres(node),
+};
+const DISK_HANGS: Fault = |world, node, on| world.server(node).wal_hangs = on;
+const REPLICATION_IS_CUT: Fault = |world, node, on| world.server(node).is_port_closed = on;
+const CONTAINER_IS_PAUSED: Fault = |world, node, on| {
+    SERVER_HANGS(world, node, on);
+    if on { world.freeze_agent(node) } else { world.resume_agent(node) }
+};
+const MEMBERS_ARE_CUT: Fault = |world, node, on| world.isolate(node, !on);
+/// Its recovery takes as long as the fault.
+const SERVER_CRASHES: Fault = |world, node, on| {
+    world.nodes[node].slow = if on { 40 } else { 1 };
+    if on {
+        world.pg_die(node, "crash");
+    }
+};
+const ALL_DISKS_HANG: Fault =
+    |world, _, on| (0..world.members()).for_each(|node| DISK_HANGS(world, node, on));
+const QUERIES_ARE_LATE: Fault =
+    |world, node, on| world.single_faults.overloaded = on.then_some(node);
+
+const STALLS: [(&str, Fault); 5] = [
+    ("the server hangs", SERVER_HANGS),
+    ("the disk hangs", DISK_HANGS),
+    ("replication is cut", REPLICATION_IS_CUT),
+    ("the container is paused", CONTAINER_IS_PAUSED),
+    ("the members are cut", MEMBERS_ARE_CUT),
+];
+
+struct Outcome {
+    /// The longest time without a commit, in microseconds.
+    gap: u64,
+    is_revoked: bool,
+}
+
+/// Lets the fault strike the primary of three strict members for so long, or its voter.
+fn play(seed: u64, fault: Fault, strikes_voter: bool, lasts: u64) -> Outcome {
+    let mode = if seed.is_multiple_of(2) { Quorum } else { Priority };
+    let mut run = Run::start_with(seed, 3, mode, |base| base.synchronous.strict = true);
+    let node = if strikes_voter { run.voter } else { run.primary };
+    run.strike("commits stall", move |world| {
+        fault(world, node, true);
+        world.lasts(lasts, move |world| fault(world, node, false));
+    });
+    let (mut commits, mut last, mut gap) = (0, run.began, 0);
+    for at in (0..300).map(|step| run.began + step * 50 * MS) {
+        run.executor.run_until(at);
+        let world = run.executor.world.lock().unwrap();
+        assert_eq!(world.failed, None, "seed {seed}");
+        gap = gap.max(at - last);
+        if std::mem::replace(&mut commits, world.watched.commits) < commits {
+            last = at;
+        }
+    }
+    let is_revoked = run.executor.world.lock().unwrap().fast_failover.revoked.is_some();
+    Outcome { gap, is_revoked }
+}
+
+fn longest_gap(fault: Fault, strikes_voter: bool) -> u64 {
+    (1..=SEEDS).map(|seed| play(seed, fault, strikes_voter, 60 * SECOND).gap).max().unwrap_or(0)
+}
+
+fn is_ever_revoked(fault: Fault, strikes_voter: bool, lasts: u64) -> bool {
+    (1..=SEEDS).any(|seed| play(seed, fault, strikes_voter, lasts).is_revoked)
+}
+
+/// Proves INV-64.
+#[test]
+fn commits_come_back_whatever_has_stopped_them() {
+    for (what, fault) in STALLS {
+        let gap = longest_gap(fault, false);
+        assert!(gap <= BOUND, "{what}: {} ms", gap / MS);
+    }
+    let gap = longest_gap(SERVER_CRASHES, false);
+    assert!(gap <= BOUND - 2 * SECOND, "a crash: {} ms", gap / MS);
+}
+
+/// Proves INV-64.
+#[test]
+fn a_standby_that_confirms_nothing_is_replaced_and_its_primary_is_not() {
+    let gap = longest_gap(DISK_HANGS, true);
+    assert!(gap <= BOUND - SECOND, "{} ms", gap / MS);
+    assert!(!is_ever_revoked(DISK_HANGS, true, 60 * SECOND));
+}
+
+/// Proves INV-64.
+#[test]
+fn slow_is_not_stopped() {
+    for (what, fault) in STALLS {
+        assert!(!is_ever_revoked(fault, false, 2 * SECOND), "{what}");
+    }
+    assert!(!is_ever_revoked(ALL_DISKS_HANG, false, 8 * SECOND));
+    assert!(!is_ever_revoked(QUERIES_ARE_LATE, false, 60 * SECOND));
+}
+
+/// The control of INV-64.
+#[test]
+fn a_needless_or_a_missing_failover_is_found() {
+    type Check = fn() -> bool;
+    let checks: [(Mutation, Check); 5] = [
+        (Mutation::NeverGivesWay, || longest_gap(DISK_HANGS, false) > BOUND),
+        (Mutation::TakesLockBack, || longest_gap(REPLICATION_IS_CUT, false) > BOUND),
+        (Mutation::GivesWayAtOnce, || is_ever_revoked(DISK_HANGS, false, 2 * SECOND)),
+        (Mutation::RevokesUntried, || is_ever_revoked(ALL_DISKS_HANG, false, 8 * SECOND)),
+        (Mutation::IgnoresArrivingWal, || is_ever_revoked(QUERIES_ARE_LATE, false, 60 * SECOND)),
+    ];
+    for (mutation, is_found) in checks {
+        set_mutation(Some(mutation));
+        let is_found = is_found();
+        set_mutation(None);
+        assert!(is_found, "{mutation:?} is not found");
+    }
+}
