@@ -4,6 +4,7 @@
 //! agents and operators' tools come to the same result.
 
 use crate::cluster_settings::ClusterSettings;
+use crate::settings::{FastFailoverMode, SynchronousMode};
 use hathi_dcs::{ClusterView, Member, MemberData, MemberName};
 use std::fmt;
 
@@ -28,6 +29,15 @@ pub fn round_length_ms(timeout_ms: u64, round_trip_ms: u64) -> u64 {
 /// True if this round trip asks for a longer round than the timeout gives.
 pub fn is_distant(timeout_ms: u64, round_trip_ms: u64) -> bool {
     round_trip_ms.saturating_mul(5) / 2 > timeout_ms / ROUNDS
+}
+
+/// Returns the time without a commit after which the cluster acts, in milliseconds. `None`: it keeps Patroni's times.
+pub fn stall_limit_ms(settings: &ClusterSettings, view: &ClusterView) -> Option<u64> {
+    let applies = settings.fast_failover == FastFailoverMode::On
+        && settings.synchronous.mode != SynchronousMode::Off;
+    let round_trip_ms = longest_round_trip_ms(view, None);
+    applies
+        .then(|| STALL_ROUNDS * round_length_ms(settings.fast_failover_timeout_ms, round_trip_ms))
 }
 
 /// Returns the longest published round trip between two members of `/sync`, or zero. Each member reads the same
@@ -77,8 +87,8 @@ obstacles! {
     NoHeartbeats = "no_heartbeats", "the heartbeats of a member have ended",
     PingRefused = "ping_refused", "the primary's REST API refuses the pings of a standby",
     Member = "member", "does not take part: it runs Patroni, or has not applied the setting",
-    NoPrimary = "no_primary", "the cluster has no running primary",
-    Switchover = "switchover", "a switchover or failover is under way",
+    NoPrimary = "no_primary", "the cluster has no leader",
+    Switchover = "switchover", "an operator's failover is under way",
     NoSynchronousStandby = "no_synchronous_standby", "too few synchronous standbys are there",
     RoundTrip = "round_trip", "the standbys do not reach each other quickly enough",
 }
@@ -150,11 +160,11 @@ pub fn check_watched(view: &ClusterView) -> Result<&Member, NotArmed> {
             });
         }
     }
-    let is_primary = |leader: &&Member| leader.data.role == Some(hathi_dcs::Role::Primary);
-    let Some(primary) = view.leader_member().filter(is_primary) else {
-        return refuse(Obstacle::NoPrimary);
-    };
-    if view.pending_failover().is_some_and(|request| request.value.scheduled_at.is_none()) {
+    // A winner is watched from the moment at which it has taken `/sync` over, which is before its promotion.
+    let Some(primary) = view.leader_member() else { return refuse(Obstacle::NoPrimary) };
+    // The member that a failover names is promoted without a detachment, so only the end of the lease fences for it.
+    let request = view.pending_failover().map(|request| &request.value);
+    if request.is_some_and(|it| it.scheduled_at.is_none() && it.leader.is_none()) {
         return refuse(Obstacle::Switchover);
     }
     let record = view.sync.as_ref().map(|stored| &stored.value);
@@ -242,6 +252,10 @@ mod tests {
     #[test]
     fn the_first_obstacle_is_named() {
         assert_eq!(verdict(&[]), Ok("a".to_owned()));
+        assert!(verdict(&[("failover", Some(r#"{"leader":"a"}"#))]).is_ok());
+        assert!(
+            verdict(&[("members/a", Some(r#"{"role":"promoted","fast_failover":{}}"#))]).is_ok()
+        );
         assert!(
             verdict(&[(
                 "failover",
@@ -267,8 +281,8 @@ mod tests {
             (("sync", Some(r#"{"leader":"a"}"#)), "no_synchronous_standby: "),
             (("sync", Some(r#"{"leader":"b","sync_standby":"c"}"#)), "no_synchronous_standby: "),
             (("leader", None), "no_primary: "),
-            (("leader", Some("b")), "no_primary: "),
-            (("failover", Some(r#"{"leader":"a"}"#)), "switchover: "),
+            (("leader", Some("b")), "no_synchronous_standby: "),
+            (("failover", Some(r#"{"member":"b"}"#)), "switchover: "),
         ] {
             let verdict = verdict(&[change]);
             assert!(
