@@ -51,7 +51,9 @@ pub async fn prepare(cycle: &mut Cycle<'_>) -> bool {
     {
         // After a failover the former leader is dead, or has to be rewound first.
         let is_lost = !cycle.loop_state.election.was_switchover;
-        cycle.loop_state.sync.not_awaited = Vec::from_iter(is_lost.then(|| former.clone()));
+        let mut absent = cycle.loop_state.detach.silent_members.clone();
+        absent.extend(is_lost.then(|| former.clone()));
+        cycle.loop_state.sync.not_awaited = absent;
     }
     let prepared = match (cycle.settings.synchronous.mode, record) {
         // Under `synchronous_cross_site`, the voters of the former leader's choice may confirm no commit here.

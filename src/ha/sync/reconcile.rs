@@ -11,6 +11,7 @@ use crate::sync::quorum::{QuorumState, may_keep_voters};
 use crate::sync::snapshot::{SyncChange, SyncSnapshot};
 use crate::sync::{absent_standbys, candidates, detachment, proof, unknown_standbys};
 use hathi_dcs::{DcsError, Expect, Lsn, Member, MemberName, Millis, State, SyncState};
+use hathi_model::fast_failover::stall_limit_ms;
 use hathi_model::ha_settings::HaSettings;
 use hathi_model::observation::ServerStatus;
 use hathi_model::rule::Rule;
@@ -153,14 +154,16 @@ pub async fn run(cycle: &mut Cycle<'_>) -> Option<Millis> {
 async fn awaits_standbys_after_promotion(cycle: &mut Cycle<'_>, snapshot: &SyncSnapshot) -> bool {
     let now = cycle.now();
     let loop_wait = cycle.settings.timing.loop_wait_ms();
+    let longest =
+        stall_limit_ms(&cycle.settings, &cycle.view).map_or(loop_wait, |it| it.min(loop_wait));
     let began_at = cycle.loop_state.sync.promoted_at.unwrap_or_default().max(cycle.pg.state_since);
     let (state, facts) = (snapshot.state, snapshot.facts);
     let limit = match facts.active.len() {
-        0 => loop_wait,
+        0 => longest,
         // The count can only fall under a `/sync` that needs more votes. If the former leader is dead, one of them is that
         // of this primary, and its death would leave the cluster without a leader.
         connected if connected < state.num.min(facts.wanted) && may_keep_voters(state, facts) => {
-            loop_wait.min(FURTHER_STANDBYS_MS)
+            longest.min(FURTHER_STANDBYS_MS)
         }
         _ => 0,
     };
