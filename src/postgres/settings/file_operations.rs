@@ -3,8 +3,8 @@
 use crate::PostgresSettings;
 use crate::last_start::AccessFile;
 use crate::postgresql_conf::{
-    HEADER, RecoverySettings, access_file, cleaned_auto_conf, is_generated, postgresql_conf,
-    recovery_parameters, written_recovery,
+    HEADER, RecoverySettings, access_file, is_generated, is_recovery, postgresql_conf,
+    recovery_parameters, without_parameters, written_recovery,
 };
 use hathi_disk::remove;
 use hathi_postgres_data_dir::atomic_files::{mode_for, replace, replace_if_changed};
@@ -49,7 +49,12 @@ pub fn write_all(
     changed |= write_access_files(settings, true)
         .map_err(|why| format!("pg_hba.conf and pg_ident.conf: {why}"))?;
     let path = data_dir.join("postgresql.auto.conf");
-    if let Some(cleaned) = std::fs::read(&path).ok().as_deref().and_then(cleaned_auto_conf) {
+    // A promotion has to set the names, and waits until they are in force.
+    let sets_names = settings.synchronous && matches!(recovery, RecoverySettings::Standby(_));
+    let is_agents =
+        |name: &str| is_recovery(name) || sets_names && name == "synchronous_standby_names";
+    let text = std::fs::read(&path).unwrap_or_default();
+    if let Some(cleaned) = without_parameters(&text, is_agents) {
         let keeps = match recovery {
             RecoverySettings::Existing => true, // The restore tool wrote them.
             RecoverySettings::Explicit(recovery_conf) => recovery_conf.is_empty(),

@@ -193,8 +193,13 @@ pub fn access_file(
 /// Returns postgresql.auto.conf without its recovery parameters; `None` if it has none.
 /// They would override the agent's own, and could keep a standby at a former upstream.
 pub fn cleaned_auto_conf(text: &[u8]) -> Option<Vec<u8>> {
+    without_parameters(text, is_recovery)
+}
+
+/// Returns the file without the lines of these parameters; `None` if it has none.
+pub fn without_parameters(text: &[u8], is_meant: impl Fn(&str) -> bool) -> Option<Vec<u8>> {
     let lines = text.split_inclusive(|byte| *byte == b'\n');
-    let remaining = lines.filter(|line| !is_recovery(&included_files::name(line)));
+    let remaining = lines.filter(|line| !is_meant(&included_files::name(line)));
     Some(remaining.flatten().copied().collect::<Vec<u8>>()).filter(|remaining| remaining != text)
 }
 
