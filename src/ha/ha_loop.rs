@@ -163,7 +163,11 @@ pub async fn run_loop(
         lease.cycle_done(now);
         heartbeats.on_cycle_ended(&ports.configuration.settings(), &loop_state, &pg);
         let task = loop_state.task.map(|task| task.kind);
-        if lease.until(now).is_none() && can_disarm_fence(&pg.server, task) {
+        // A promotion that was requested goes on without its task.
+        if lease.until(now).is_none()
+            && can_disarm_fence(&pg.server, task)
+            && !pg.may_become_primary()
+        {
             ports.fence.disarm();
             ports.watchdog.disable();
         }

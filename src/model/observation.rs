@@ -264,6 +264,8 @@ pub struct Observation {
     /// not starting.
     pub start_stalls_ms: u64,
     pub hang: HangStatus,
+    /// Milliseconds for which one `restore_command` of this standby has run; 0: none runs.
+    pub archive_wait_ms: u64,
     /// New sessions fail again and again, for a fault of this server. The old ones may work.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub refuses_sessions: bool,

@@ -285,6 +285,9 @@ pub trait Postgres: Send + Sync {
     /// way.
     fn note_cluster_seen(&self);
 
+    /// Leaves `restore_command` out of the configuration for the next seconds, and so out of a start that follows now.
+    fn skip_archive(&self) {}
+
     /// Sets [`Observation::state`].
     fn set_state(&self, state: State);
 

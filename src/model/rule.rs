@@ -23,7 +23,7 @@ pub enum Rule {
     Healthiest, Race, RaceLost, PreferenceExpired, FetchingWal, RaceBackoff, Detachment,
     NotDetached, DetachmentEnded, ClaimRefused, KeptDown, WatchdogFailed, CannotFence,
     AwaitsFormerPrimary, TimelineNotReserved, PromotionTimedOut, UnreachableTimeline,
-    PromotionCheckpoint,
+    PromotionCheckpoint, HungArchive,
     // The records in the DCS.
     MissingInitialize, MissingConfig, RecordNotWritten, HistoryWritten, ConfigRejected,
     UnknownConfig, AutomaticConfig, DcsOutdated, LockReclaimed, OldRecords, NameTaken, UnprovenLock,

@@ -78,6 +78,11 @@ fn parse_stat(text: &str) -> Option<ProcessStat> {
 }
 
 impl ProcessId {
+    /// Returns its start in milliseconds since the boot.
+    pub fn start_ms(self) -> u64 {
+        self.start_time * 1000 / rustix::param::clock_ticks_per_second().max(1)
+    }
+
     /// Identifies the living process that has this pid now.
     pub fn of(pid: i32) -> Option<Self> {
         let stat = stat(pid).filter(|stat| !stat.is_dead())?;

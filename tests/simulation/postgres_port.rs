@@ -217,6 +217,7 @@ impl AgentPorts {
             unfinished_rewind: unfinished_rewind.filter(|_| !is_primary),
             start_stalls_ms: 0,
             hang,
+            archive_wait_ms: 0,
             refuses_sessions: false,
             copy_failure: None,
             copy_choice: None,

@@ -1,7 +1,7 @@
 //! This member owns the leader lock, or just lost it.
 
 use crate::context::Cycle;
-use crate::cycle::{hang, promotion_checks, standby_cluster};
+use crate::cycle::{hang, promotion_checks, slow_promotion, standby_cluster};
 use crate::decision::{Decision, DemotionCause, ReleaseCause};
 use crate::fitness::is_disk_dead;
 use crate::loop_state::RunningTask;
@@ -306,7 +306,7 @@ async fn promote(cycle: &mut Cycle<'_>) -> Decision {
     if let Some(decision) = leave_dead_timeline(cycle) {
         return decision;
     }
-    if let Some(decision) = abandon_slow_promotion(cycle).await {
+    if let Some(decision) = slow_promotion::remedy(cycle).await {
         return decision;
     }
     if !sync::promotion::is_election_valid(cycle).await {
@@ -375,48 +375,6 @@ fn reserve_timeline(
     let expect = cycle.view.status_version.map_or(Expect::Absent, Expect::Version);
     let (dcs, by) = (cycle.ports.dcs.clone(), cycle.begin_write());
     async move { dcs.write_status(&status, expect, by).await.map(|()| status.reservation) }.boxed()
-}
-
-/// The time that a promotion gets with a `primary_start_timeout` of 0, which only forbids a start in place, in
-/// milliseconds.
-const DEFAULT_PROMOTION_MS: u64 = 300_000;
-
-/// True if the promotion has made no progress for `primary_start_timeout`, and another member can take over. A member
-/// gives way once in an outage: if all are as slow, one of them has to finish.
-pub async fn is_promotion_overdue(cycle: &mut Cycle<'_>) -> bool {
-    let now = cycle.now();
-    let limit_ms = match cycle.settings.primary_start_timeout {
-        0 => DEFAULT_PROMOTION_MS,
-        seconds => u64::from(seconds) * 1000,
-    };
-    let stalls_ms = cycle.loop_state.progress.promotion_stall_ms(now);
-    if stalls_ms < limit_ms {
-        cycle.wake_at(now.plus(limit_ms - stalls_ms));
-        return false;
-    }
-    // If `/sync` has no voters by now, as after a failover in priority mode that is not strict, it vouches for no
-    // other member. The lock then stays here, and the wait becomes the problem `promotion`.
-    let may_abandon = !cycle.settings.pause && !cycle.loop_state.progress.has_abandoned_promotion;
-    may_abandon && on_leader::can_any_member_take_over(cycle).await
-}
-
-/// Leaves the leader lock to another member, because this one does not become a primary. Only a stop takes the request
-/// for a promotion back.
-async fn abandon_slow_promotion(cycle: &mut Cycle<'_>) -> Option<Decision> {
-    if !is_promotion_overdue(cycle).await {
-        return None;
-    }
-    // The promotion may have ended while the members were asked.
-    cycle.observe_again().await;
-    if matches!(cycle.pg.server, ServerStatus::Primary { .. }) {
-        return Some(
-            Decision::line("looking again: the promotion has ended").again_at(cycle.now()),
-        );
-    }
-    let why = "my promotion makes no progress, and another member can take over";
-    cycle.add_reason(Rule::PromotionTimedOut, why);
-    let line = "demoting self because the promotion takes too long";
-    Some(Decision::demote(line, DemotionCause::PromotionTimedOut))
 }
 
 /// Time without progress after which the archive is taken to have no more WAL for a promotion, in milliseconds.
@@ -539,6 +497,9 @@ async fn write_history(cycle: &mut Cycle<'_>, timeline: Timeline) {
 pub async fn supervise_task(cycle: &mut Cycle<'_>, task: RunningTask) -> Decision {
     let line = Decision::line(format!("{} in progress", task.name));
     hang::supervise_stop(cycle, task).await;
+    if slow_promotion::must_end(cycle, task).await {
+        cancel_task(cycle, task);
+    }
     let until = match &cycle.lock {
         Lock::Mine { until } => Some(*until),
         Lock::Unseen { until } => *until,

@@ -24,6 +24,7 @@ mod restore;
 mod restore_undo;
 mod rewind;
 mod situation;
+mod slow_promotion;
 mod standby_cluster;
 mod startup;
 mod unfinished_rewind;
@@ -116,7 +117,10 @@ async fn observe_postgres(
     let pg = ports.postgres.observe(by).await;
     let task = loop_state.task.map(|task| task.kind);
     let now = ports.clock.now();
-    if fencing::can_disarm_fence(&pg.server, task) && lease.until(now).is_none() {
+    if fencing::can_disarm_fence(&pg.server, task)
+        && !pg.may_become_primary()
+        && lease.until(now).is_none()
+    {
         if loop_state.view.is_none() {
             ports.watchdog.disable();
         }

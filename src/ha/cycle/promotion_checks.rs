@@ -9,7 +9,7 @@
 //! backup. A member that fails the gate releases the lock. A failover to that member by name overrules the gate.
 
 use crate::context::Cycle;
-use crate::cycle::leader;
+use crate::cycle::slow_promotion;
 use crate::decision::{Decision, DemotionCause, ReleaseCause};
 use crate::loop_state::gate::WalLoss;
 use crate::peers;
@@ -353,7 +353,7 @@ pub async fn check_before_start(
         return Some(keep_server_down(cycle));
     }
     if cycle.pg.storage.has_timed_out {
-        if cycle.holds_lock() && leader::is_promotion_overdue(cycle).await {
+        if cycle.holds_lock() && slow_promotion::is_overdue(cycle).await {
             let why = "my disk does not answer";
             return Some(give_up_lock(cycle, why, ReleaseCause::DiskUnresponsive));
         }

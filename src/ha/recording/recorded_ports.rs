@@ -368,6 +368,7 @@ recorded_port! {
         note_records(note: &RecordsNote);
         note_operations(operations: &Operations);
         note_cluster_seen();
+        skip_archive();
         set_state(state: State);
         report_role_change();
         report_demotion();

@@ -40,6 +40,8 @@ pub struct ProgressMonitor {
     promotes_since: Option<Millis>,
     /// This member has left the lock to another one since it last did its work.
     pub has_abandoned_promotion: bool,
+    /// It has restarted without its archive since then, to be promoted.
+    pub has_skipped_archive: bool,
     /// The last reason for which an attempt failed.
     failure: Option<String>,
     /// A task has failed during this wait, so the next one gets no grace period.

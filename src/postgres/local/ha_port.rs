@@ -78,6 +78,10 @@ impl Postgres for LocalPostgres {
         self.data_dir.mark_cluster_seen();
     }
 
+    fn skip_archive(&self) {
+        self.config_files.skip_archive();
+    }
+
     fn set_state(&self, state: State) {
         self.server.set_state(state);
     }

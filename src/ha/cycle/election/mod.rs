@@ -93,7 +93,7 @@ fn postpone_race(cycle: &mut Cycle<'_>) -> Option<Decision> {
 /// may live and take its lock back.
 async fn on_refusal(cycle: &mut Cycle<'_>, why: &ElectionRefusal) -> Decision {
     cycle.add_reason(why.rule(), why.to_string());
-    if cycle.pg.is_primary && !is_mutated(Mutation::KeepAfterLoss) {
+    if cycle.pg.may_become_primary() && !is_mutated(Mutation::KeepAfterLoss) {
         let line = format!("demoting self: {why}");
         return Decision::demote(line, DemotionCause::NoLock);
     }

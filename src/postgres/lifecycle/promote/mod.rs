@@ -42,7 +42,7 @@ impl Promoter {
     }
 
     /// Requests the promotion as `pg_ctl promote` does (a file and a signal), and waits until the control
-    /// file shows that production has begun. Only the request can be cancelled: once requested, a promotion
+    /// file shows that production has begun. After the request a cancellation only ends the wait: a promotion
     /// cannot be taken back.
     pub async fn promote_server(&self, skipped: &[Timeline], by: Deadline) -> Result<(), PgError> {
         self.server.cancel.check()?;
@@ -90,6 +90,7 @@ impl Promoter {
         tokio::select! {
             promoted = self.wait_for_production(&postmaster, by) => promoted,
             never = self.supervisor.end_replay_conflicts("the promotion") => match never {},
+            () = self.server.cancel.wait() => Err(PgError::Cancelled),
             never = wake_sleepers(postmaster.id) => match never {},
         }
     }

@@ -210,10 +210,18 @@ impl Observer {
         let target = self.monitor.last_known().target_timeline;
         let mut storage = self.data_dir.storage_status(&settings, &disk, &server, target, by).await;
         storage.archive = self.monitor.archive_progress(&server, by).await;
+        let archive_wait_ms = self.config_files.archive_wait_ms(&server).await;
         let mut observation = self.build_observation(&settings, &disk, server, alive);
         observation.replication.is_unproven =
             alive && (was_unproven || self.config_files.commit_wait.is_unproven());
-        Observation { start_stalls_ms, hang, refuses_sessions, storage, ..observation }
+        Observation {
+            start_stalls_ms,
+            hang,
+            archive_wait_ms,
+            refuses_sessions,
+            storage,
+            ..observation
+        }
     }
 
     /// True if `data_dir` names other data than those of this postmaster, after a mount or a rename. A postmaster that
@@ -325,6 +333,7 @@ impl Observer {
             unfinished_rewind: disk.unfinished_rewind.clone().filter(|_| !is_primary),
             start_stalls_ms: 0,
             hang: Default::default(),
+            archive_wait_ms: 0,
             refuses_sessions: false,
             storage: StorageStatus::default(),
             copy_failure: self.copy_status.failure(),

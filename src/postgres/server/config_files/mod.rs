@@ -67,6 +67,8 @@ pub struct FilesMemory {
     is_reload_requested: AtomicBool,
     /// Number of times that the archive was withheld.
     withholdings: Mutex<u64>,
+    /// The archive hangs, so not even a promotion gets it back before this time.
+    archive_skipped_until: Mutex<Millis>,
 }
 
 impl ConfigFiles {

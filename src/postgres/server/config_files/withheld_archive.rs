@@ -2,10 +2,10 @@
 //!
 //! Without a stream, PostgreSQL asks the archive for each segment before it looks into `pg_wal`. But a recovery must not end
 //! without the archive, which may have more WAL, and whose history files decide the number of the new timeline. So the
-//! command is back, and the startup process has read it, before a promotion is requested.
+//! command is back, and the startup process has read it, before a promotion is requested, unless it hangs.
 
 use crate::config_files::ConfigFiles;
-use hathi_dcs::{Deadline, Timeline};
+use hathi_dcs::{Deadline, Millis, Timeline, boottime};
 use hathi_model::effects::PgError;
 use hathi_model::observation::{ServerStatus, StandbyStatus};
 use hathi_postgres_data_dir::blocking::run_blocking;
@@ -23,6 +23,8 @@ use std::time::Duration;
 const MIN_BACKLOG_BYTES: u64 = 1 << 20;
 /// Time in milliseconds after its replay at which a standby that does not stream gets its archive back.
 const STREAM_LIMIT_MS: u64 = 5_000;
+/// Time in milliseconds for which an archive that hangs is left out. A restart and a promotion fit into it.
+const SKIP_MS: u64 = 15_000;
 const STREAM_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The moment at which the archive comes back.
@@ -63,18 +65,45 @@ impl ConfigFiles {
         if !is_of_use {
             return false;
         }
+        let (files, timeline) = (self.clone(), standby.timeline);
+        self.withhold_until(async move {
+            files.supervisor.await_replay_end().await;
+            if until == WithheldUntil::LaterTimeline {
+                files.await_stream_after(timeline).await;
+            }
+        });
+        true
+    }
+
+    /// Leaves a `restore_command` that hangs out of the next start.
+    pub fn skip_archive(self: &Arc<Self>) {
+        *self.memory.archive_skipped_until.lock() = boottime().plus(SKIP_MS);
+        self.withhold_until(tokio::time::sleep(Duration::from_millis(SKIP_MS)));
+    }
+
+    /// Returns the age in milliseconds of the command for which the startup process of this standby waits, or 0.
+    pub async fn archive_wait_ms(&self, server: &ServerStatus) -> u64 {
+        let may_restore = matches!(server, ServerStatus::Standby(it) if it.from_archive);
+        let Some(postmaster) = self.supervisor.postmaster().filter(|_| may_restore) else {
+            return 0;
+        };
+        let find = move || {
+            hathi_process::children(hathi_process::startup_process(postmaster.id)?.pid).pop()
+        };
+        let command = run_blocking(find).await.flatten();
+        command.map_or(0, |command| boottime().since(Millis(command.start_ms())))
+    }
+
+    fn withhold_until(self: &Arc<Self>, end: impl Future<Output = ()> + Send + 'static) {
         let number = {
             let mut count = self.memory.withholdings.lock();
             self.is_archive_withheld.store(true, Ordering::Release);
             *count += 1;
             *count
         };
-        let (files, timeline) = (self.clone(), standby.timeline);
+        let files = self.clone();
         hathi_tasks::spawn(async move {
-            files.supervisor.await_replay_end().await;
-            if until == WithheldUntil::LaterTimeline {
-                files.await_stream_after(timeline).await;
-            }
+            end.await;
             let count = files.memory.withholdings.lock();
             // Otherwise the task of a later call brings the command back.
             if *count == number {
@@ -83,7 +112,6 @@ impl ConfigFiles {
                 files.apply_due_settings();
             }
         });
-        true
     }
 
     async fn await_stream_after(&self, timeline: Timeline) {
@@ -103,6 +131,9 @@ impl ConfigFiles {
     /// # Errors
     /// The command cannot be written. The server must not be promoted.
     pub async fn return_archive_after_replay(&self) -> Result<(), PgError> {
+        if boottime() < *self.memory.archive_skipped_until.lock() {
+            return Ok(());
+        }
         if self.is_archive_withheld.load(Ordering::Acquire) {
             self.supervisor.await_replay_end().await;
             self.is_archive_withheld.store(false, Ordering::Release);
