@@ -1,7 +1,7 @@
 //! This member owns the leader lock, or just lost it.
 
 use crate::context::Cycle;
-use crate::cycle::{hang, promotion_checks, slow_promotion, standby_cluster};
+use crate::cycle::{hang, promotion_checks, slow_promotion, standby_cluster, unfinished_rewind};
 use crate::decision::{Decision, DemotionCause, ReleaseCause};
 use crate::fitness::is_disk_dead;
 use crate::loop_state::RunningTask;
@@ -509,7 +509,10 @@ pub async fn supervise_task(cycle: &mut Cycle<'_>, task: RunningTask) -> Decisio
         OnLockLoss::Continue if task.kind == TaskKind::SingleUser => {
             supervise_crash_recovery(cycle, task, line).await
         }
-        OnLockLoss::Continue => line,
+        OnLockLoss::Continue => {
+            unfinished_rewind::end_without_source(cycle, task);
+            line
+        }
         OnLockLoss::Cancel | OnLockLoss::CancelAndStop if cycle.settings.pause => line,
         effect @ (OnLockLoss::Cancel | OnLockLoss::CancelAndStop) => match until {
             Some(until) if !cycle.is_demotion_due(until) => {

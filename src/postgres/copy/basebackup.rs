@@ -23,13 +23,18 @@ const RESERVED_BASEBACKUP_OPTIONS: [&str; 11] = [
     "password",
 ];
 
+/// Returns the connection of a program to its source. Without keepalives the system waits for two hours for a source that
+/// vanished without closing the connection.
+pub(crate) fn source_argument(source: &Conninfo, major: u32) -> String {
+    let source = source.to_argument(major);
+    format!("{source} keepalives_idle=30 keepalives_interval=10 keepalives_count=6")
+}
+
 /// Returns pg_basebackup with its connection to the source.
 pub(crate) fn basebackup_command(settings: &PostgresSettings, source: &Conninfo) -> Command {
-    // Without them, the system waits for two hours for a source that vanished without closing the connection.
-    const KEEPALIVES: &str = "keepalives_idle=30 keepalives_interval=10 keepalives_count=6";
     let major = 18; // An older client rejects unknown keys; only configured ones are set.
     let mut command = Command::new(settings.binary("pg_basebackup"));
-    command.arg(format!("--dbname={} {KEEPALIVES}", source.to_argument(major)));
+    command.arg(format!("--dbname={}", source_argument(source, major)));
     // The agent cannot answer a prompt for a password.
     command.arg("--no-password").envs(source.environment());
     command.envs(settings.kerberos_service());

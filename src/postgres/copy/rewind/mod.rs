@@ -193,7 +193,7 @@ impl Rewinder {
                 .arg("-D")
                 .arg(&settings.data_dir)
                 .arg(SOURCE_OPTION)
-                .arg(info.to_argument(major))
+                .arg(crate::basebackup::source_argument(info, major))
                 .envs(info.environment())
                 .env("LANG", "C")
                 .env("LC_ALL", "C")
