@@ -9,8 +9,9 @@ use crate::loop_state::follower::FOLLOW_CHECK_MS;
 use crate::loop_state::rewind::RewindState;
 use crate::rules::target_timeline;
 use crate::upstream::choose_upstream;
-use hathi_dcs::{MemberName, Role};
+use hathi_dcs::{Member, MemberName, Role, State};
 use hathi_model::advice::describe_delay;
+use hathi_model::fast_failover::stall_limit_ms;
 use hathi_model::observation::ServerStatus;
 use hathi_model::rule::Rule;
 use hathi_model::task::{ReinitReason, Task};
@@ -123,6 +124,9 @@ pub async fn apply_follow_plan(cycle: &mut Cycle<'_>, plan: FollowPlan) -> Decis
             if let Some(delay) = &delay {
                 cycle.add_reason(Rule::ApplyDelay, format!("{} {delay}", cycle.my_name()));
             }
+            if let Some(decision) = restart_if_stalled(cycle, &upstream, plan.leader.as_ref()) {
+                return decision;
+            }
             let line = Decision::line(plan.line).idle(is_idle);
             match &cycle.pg.server {
                 ServerStatus::Standby(standby) if !standby.streaming && !standby.from_archive => {
@@ -199,6 +203,44 @@ pub async fn apply_follow_plan(cycle: &mut Cycle<'_>, plan: FollowPlan) -> Decis
             Decision::task("changing primary_conninfo and restarting", task)
         }
     }
+}
+
+/// Time in milliseconds without a stream after which a standby is restarted. PostgreSQL has tried two new connections by
+/// then.
+const RESTART_AFTER_MS: u64 = 12_000;
+
+/// Restarts a standby, once, that neither streams nor replays although the leader has answered that it could follow.
+/// The result counts, and not that answer: PostgreSQL may aim at a dead timeline, or hang in its `restore_command`.
+fn restart_if_stalled(
+    cycle: &mut Cycle<'_>,
+    upstream: &Upstream,
+    leader: Option<&MemberName>,
+) -> Option<Decision> {
+    let ServerStatus::Standby(standby) = &cycle.pg.server else { return None };
+    let is_running = |it: &Member| it.data.state == Some(State::Running);
+    let (now, state) = (cycle.now(), &mut *cycle.loop_state);
+    let could_follow = leader == Some(&upstream.name)
+        && cycle.view.leader_member().is_some_and(is_running)
+        && state.rewind == RewindState::NotNeeded
+        && !state.follower.wal_is_gone
+        && !standby.replay_paused
+        && standby.apply_delay.is_none();
+    let stalls_ms = state.follower.stream_stall_ms(standby, &upstream.name, could_follow, now)?;
+    // In a synchronous cluster commits may be waiting for this standby.
+    let limit_ms = stall_limit_ms(&cycle.settings, &cycle.view).unwrap_or(RESTART_AFTER_MS);
+    let is_archive_hung = cycle.pg.archive_wait_ms >= limit_ms.min(RESTART_AFTER_MS);
+    if stalls_ms < RESTART_AFTER_MS && !is_archive_hung {
+        cycle.wake_at(now.plus(UNRESPONSIVE_POLL_MS));
+        return None;
+    }
+    state.follower.on_restart_for(&upstream.name);
+    if is_archive_hung {
+        cycle.add_warning(Rule::HungArchive, "the replay waits for restore_command in vain");
+        cycle.ports.postgres.skip_archive();
+    }
+    cycle.add_reason(Rule::NotStreaming, format!("no stream and no replay for {stalls_ms} ms"));
+    let task = Task::Follow { upstream: Some(upstream.clone()), restart: true };
+    Some(Decision::task(format!("restarting to stream from {}", upstream.name), task))
 }
 
 /// Time until the next cycle while this standby does not stream. Other members wait until it does,
