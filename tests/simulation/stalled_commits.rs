@@ -1,4 +1,4 @@
-//! Calm clusters in which one fault stops the commits, or seems to. (INV-64)
+//! Calm clusters in which one fault stops the commits, or seems to. (INV-50)
 
 use crate::absent_standbys::Run;
 use crate::world::{MS, SECOND, World};
@@ -32,9 +32,12 @@ impl World {
 /// Begins or ends a fault on one node.
 type Fault = fn(&mut World, usize, bool);
 
-const SERVER_HANGS: Fault = |world, node, on| match on {
-    true => world.server(node).frozen = true,
-    false => world.thaw_postgres(node),
+const SERVER_HANGS: Fault = |world, node, on| {
+    if on {
+        world.server(node).frozen = true;
+    } else {
+        world.thaw_postgres(node);
+    }
 };
 const DISK_HANGS: Fault = |world, node, on| world.server(node).wal_hangs = on;
 const REPLICATION_IS_CUT: Fault = |world, node, on| world.server(node).is_port_closed = on;
@@ -100,7 +103,7 @@ fn is_ever_revoked(fault: Fault, strikes_voter: bool, lasts: u64) -> bool {
     (1..=SEEDS).any(|seed| play(seed, fault, strikes_voter, lasts).is_revoked)
 }
 
-/// Proves INV-64.
+/// Proves INV-50.
 #[test]
 fn commits_come_back_whatever_has_stopped_them() {
     for (what, fault) in STALLS {
@@ -111,7 +114,7 @@ fn commits_come_back_whatever_has_stopped_them() {
     assert!(gap <= BOUND - 2 * SECOND, "a crash: {} ms", gap / MS);
 }
 
-/// Proves INV-64.
+/// Proves INV-50.
 #[test]
 fn a_standby_that_confirms_nothing_is_replaced_and_its_primary_is_not() {
     let gap = longest_gap(DISK_HANGS, true);
@@ -119,7 +122,7 @@ fn a_standby_that_confirms_nothing_is_replaced_and_its_primary_is_not() {
     assert!(!is_ever_revoked(DISK_HANGS, true, 60 * SECOND));
 }
 
-/// Proves INV-64.
+/// Proves INV-50.
 #[test]
 fn slow_is_not_stopped() {
     for (what, fault) in STALLS {
@@ -129,7 +132,7 @@ fn slow_is_not_stopped() {
     assert!(!is_ever_revoked(QUERIES_ARE_LATE, false, 60 * SECOND));
 }
 
-/// The control of INV-64.
+/// The control of INV-50.
 #[test]
 fn a_needless_or_a_missing_failover_is_found() {
     type Check = fn() -> bool;

@@ -80,6 +80,7 @@ pub fn observation(role: Role, server: ServerStatus) -> Observation {
         unfinished_rewind: None,
         start_stalls_ms: 0,
         hang: Default::default(),
+        archive_wait_ms: 0,
         refuses_sessions: false,
         copy_failure: None,
         copy_choice: None,

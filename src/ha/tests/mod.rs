@@ -38,6 +38,7 @@ mod sites;
 mod slot_loss;
 mod slots;
 mod slots_of_standbys;
+mod stalled_members;
 mod standby;
 mod succession;
 pub mod synchronous;

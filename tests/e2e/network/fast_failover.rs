@@ -9,7 +9,7 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use hathi_test_support::chaos::Mode;
 use hathi_test_support::fast_failover::{looks_armed, metric};
 use hathi_test_support::haproxy::{self, WRITES};
-use hathi_test_support::network::{ETCD_CLIENT_PORT, PG_PORT, REST_PORT, Traffic, pair};
+use hathi_test_support::network::{ETCD_CLIENT_PORT, REST_PORT, Traffic, pair};
 use hathi_test_support::wait::PATIENCE;
 use hathi_test_support::writers::Accepted;
 use hathi_test_support::{Haproxy, HaproxyOptions, Network, Node, Router, Store, rest, sql, yaml};
@@ -23,17 +23,17 @@ const PAST_THE_SILENCE: Duration = Duration::from_secs(4);
 /// Time before the end of its lease at which a primary begins to stop in any case.
 const DEMOTION_MARGIN: Duration = Duration::from_secs(5);
 
-async fn wait_until_armed(test: &NetworkTest) {
+pub async fn wait_until_armed(test: &NetworkTest) {
     let leader = test.cluster.wait("an armed cluster", || looks_armed(&test.cluster)).await;
     assert_eq!(leader, test.primary, "{}", test.cluster.report());
 }
 
-fn standbys(test: &NetworkTest) -> Vec<usize> {
+pub fn standbys(test: &NetworkTest) -> Vec<usize> {
     (0..test.cluster.nodes.len()).filter(|node| *node != test.primary).collect()
 }
 
 /// Returns the earliest moment at which the lease of the primary can end.
-async fn lease_end(test: &NetworkTest) -> Instant {
+pub async fn lease_end(test: &NetworkTest) -> Instant {
     let asked = Instant::now();
     let left = metric(&test.cluster, test.primary, "hathi_lease_seconds_left", "").await;
     asked + Duration::from_secs_f64(left.expect("the metrics of the primary"))
@@ -49,7 +49,7 @@ async fn count(test: &NetworkTest, nodes: &[usize], event: &str) -> Result<u64, 
     Ok(sum)
 }
 
-async fn wait_for_event(test: &NetworkTest, nodes: &[usize], event: &str) {
+pub async fn wait_for_event(test: &NetworkTest, nodes: &[usize], event: &str) {
     let probe = || async {
         let sum = count(test, nodes, event).await?;
         if sum > 0 { Ok(()) } else { Err("none is counted".to_owned()) }
@@ -66,7 +66,7 @@ async fn shows(test: &NetworkTest, node: usize, query: &str, expected: &str) {
     test.cluster.wait(query, probe).await;
 }
 
-async fn execute(test: &NetworkTest, node: usize, statement: &str) {
+pub async fn execute(test: &NetworkTest, node: usize, statement: &str) {
     sql::query(test.cluster.nodes[node].pg(), statement).await.expect(statement);
 }
 
@@ -80,7 +80,7 @@ async fn first_row_of_successor(test: &NetworkTest) -> Accepted {
 }
 
 /// Checks that the lock is revoked, and that a successor confirms a row before `lease_end`. Returns the successor.
-async fn replaced_before(test: &NetworkTest, lease_end: Instant) -> usize {
+pub async fn replaced_before(test: &NetworkTest, lease_end: Instant) -> usize {
     let first = first_row_of_successor(test).await;
     assert!(first.acked < lease_end, "the lease has decided\n{}", test.cluster.report());
     wait_for_event(test, &standbys(test), "revoked").await;
@@ -88,7 +88,7 @@ async fn replaced_before(test: &NetworkTest, lease_end: Instant) -> usize {
 }
 
 /// Checks that the old primary follows `new`, and that no confirmed row is lost.
-async fn end_under(mut test: NetworkTest, new: usize) {
+pub async fn end_under(mut test: NetworkTest, new: usize) {
     test.led_by(new).await;
     test.end(&[]).await;
 }
@@ -233,8 +233,14 @@ async fn replace_cut_primary(test: &NetworkTest) -> usize {
     test.cluster.wait("the old primary turns clients away", || answers(vec![old], 503)).await;
     test.cluster.wait("a promotion", || answers(standbys(test), 200)).await;
 
+    let login = sql::value(test.cluster.nodes[old].pg(), "SELECT 1").await;
+    assert!(login.is_err(), "it serves beside its successor\n{}", test.cluster.report());
+
     test.network.heal(&from_everything);
-    test.gives_up(old).await;
+    let is_down = || async {
+        test.cluster.nodes[old].postmaster().map_or(Ok(()), |pid| Err(format!("{pid} runs")))
+    };
+    test.cluster.wait("the old primary stops", is_down).await;
     assert!(Instant::now() + DEMOTION_MARGIN < lease_end, "{}", test.cluster.report());
     wait_for_event(test, &[old], "stepped_down").await;
     let new = replaced_before(test, lease_end).await;
@@ -319,7 +325,7 @@ async fn assert_unmoved(test: &NetworkTest, before: &[Option<u32>], fault: &str)
     );
 }
 
-/// A living PostgreSQL, a primary that reaches only the DCS, and a single standby's doubt cause no failover.
+/// A living PostgreSQL, a primary whose agent reaches only the DCS, and a single standby's doubt cause no failover.
 #[test]
 fn lesser_faults_move_nothing() {
     on_machines(3, |network| async move {
@@ -331,11 +337,10 @@ fn lesser_faults_move_nothing() {
         test.cluster.start_agent(primary);
         assert_unmoved(&test, &before, "a killed agent").await;
 
-        let from_standbys =
-            [PG_PORT, REST_PORT].map(|port| test.network.isolation(primary, Traffic::Port(port)));
+        let from_standbys = test.network.isolation(primary, Traffic::Port(REST_PORT));
         for (fault, cuts) in [
             ("one cut link", pair(primary, replica, Traffic::All)),
-            ("a cut from both standbys", from_standbys.concat()),
+            ("a cut from the agents of both standbys", from_standbys),
         ] {
             test.network.cut(&cuts);
             tokio::time::sleep(PAST_THE_SILENCE).await;

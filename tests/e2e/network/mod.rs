@@ -20,6 +20,7 @@ mod modes;
 mod network_test;
 mod router;
 mod single_faults;
+mod stalled_commits;
 
 use hathi_test_support::{Network, Store};
 use std::sync::Arc;

@@ -17,12 +17,12 @@ async fn assert_primary_stayed(test: &NetworkTest, postmaster: Option<u32>) {
     assert_eq!(now, (test.primary, 1, postmaster), "{}", test.cluster.report());
 }
 
-/// `primary_start_timeout` is less than the ttl.
+/// `primary_start_timeout` wins over fast failover, and is less than the ttl.
 #[test]
 fn a_hung_primary_is_replaced_after_the_ttl() {
     on_machines(3, |network| async move {
         let dcs =
-            json!({"ttl": 12, "loop_wait": 2, "retry_timeout": 4, "primary_start_timeout": 0});
+            json!({"ttl": 12, "loop_wait": 2, "retry_timeout": 4, "primary_start_timeout": 1});
         let mut test = NetworkTest::start(network, dcs).await;
         let (old, hung) = (test.primary, Instant::now());
         let postmaster = test.cluster.nodes[old].postmaster().expect("a postmaster");

@@ -1,0 +1,149 @@
+//! Commits stop although every machine answers. The lease is so long that only a revocation explains a takeover.
+
+use super::fast_failover::{
+    end_under, execute, lease_end, replaced_before, standbys, wait_for_event, wait_until_armed,
+};
+use super::network_test::NetworkTest;
+use super::on_machines;
+use hathi_test_support::network::{PG_PORT, Traffic};
+use hathi_test_support::process::{pause_pid, signal_pid};
+use hathi_test_support::wait::PATIENCE;
+use hathi_test_support::{Network, sql};
+use rustix::process::Signal;
+use serde_json::{Value, json};
+use std::sync::Arc;
+use std::time::Instant;
+
+async fn start(network: Arc<Network>, dcs: Value) -> NetworkTest {
+    let test = NetworkTest::start(network, dcs).await;
+    wait_until_armed(&test).await;
+    test
+}
+
+/// Lets a fault strike the primary, and ends it when a standby has taken over.
+async fn is_replaced(test: NetworkTest, fault: impl Fn(&NetworkTest, bool)) {
+    let lease_end = lease_end(&test).await;
+    fault(&test, true);
+    let new = replaced_before(&test, lease_end).await;
+    fault(&test, false);
+    end_under(test, new).await;
+}
+
+#[test]
+fn a_server_that_hangs_is_replaced() {
+    on_machines(3, |network| async move {
+        let test = start(network, json!({})).await;
+        let postmaster = test.cluster.nodes[test.primary].postmaster().expect("a postmaster");
+        // Its agent kills it.
+        is_replaced(test, |_, begins| {
+            if begins {
+                pause_pid(postmaster);
+                for child in hathi_process::children(postmaster.cast_signed()) {
+                    hathi_process::kill(child, Signal::STOP);
+                }
+            }
+        })
+        .await;
+    });
+}
+
+/// The kernel goes on accepting connections.
+#[test]
+fn a_paused_container_is_replaced() {
+    on_machines(3, |network| async move {
+        is_replaced(start(network, json!({})).await, |test, begins| {
+            if begins {
+                test.cluster.freeze_node(test.primary);
+            } else {
+                test.cluster.thaw_node(test.primary);
+            }
+        })
+        .await;
+    });
+}
+
+#[test]
+fn a_primary_without_replication_is_replaced() {
+    on_machines(3, |network| async move {
+        is_replaced(start(network, json!({})).await, |test, begins| {
+            if begins {
+                test.network.cut(&test.network.isolation(test.primary, Traffic::Port(PG_PORT)));
+            } else {
+                test.network.heal_all();
+            }
+        })
+        .await;
+    });
+}
+
+/// Its machine and its agent are well.
+#[test]
+fn a_standby_that_confirms_nothing_is_given_up() {
+    on_machines(3, |network| async move {
+        let parameters = json!({"parameters": {"wal_sender_timeout": 0}});
+        let dcs = json!({"synchronous_mode": true, "postgresql": parameters});
+        let test = start(network, dcs).await;
+        let primary = test.cluster.nodes[test.primary].pg();
+        let find = "SELECT pid FROM pg_stat_replication WHERE sync_state = 'sync'";
+        let sender = sql::value(primary, find).await.expect("a sender").parse().expect("a process");
+        signal_pid(sender, Signal::STOP);
+        assert_eq!(test.writes(Instant::now()).await, test.primary, "{}", test.cluster.report());
+        signal_pid(sender, Signal::CONT);
+        let primary = test.primary;
+        end_under(test, primary).await;
+    });
+}
+
+/// No standby can take over, because none reaches another member.
+#[test]
+fn an_isolated_primary_turns_its_clients_away_and_admits_them_again() {
+    on_machines(3, |network| async move {
+        let test = start(network, json!({"ttl": 120})).await;
+        let (primary, node) = (test.primary, &test.cluster.nodes[test.primary]);
+        let postmaster = node.postmaster();
+        let session = sql::connect(node.pg(), PATIENCE).await.expect("a session");
+        for member in [primary, test.replica()] {
+            test.network.cut(&test.network.isolation(member, Traffic::All));
+        }
+        wait_for_event(&test, &[primary], "isolated").await;
+        let is_turned_away = || async {
+            let login = sql::value(node.pg(), "SELECT 1").await;
+            let is_refused = login.as_ref().is_err_and(|why| why.contains("pg_hba.conf rejects"));
+            if is_refused && session.client.is_closed() {
+                Ok(())
+            } else {
+                Err(format!("{login:?}"))
+            }
+        };
+        test.cluster.wait("no session, and no login", is_turned_away).await;
+        assert_eq!(node.postmaster(), postmaster);
+        test.network.heal_all();
+        test.writes(Instant::now()).await;
+        test.cluster.healthy().await;
+        test.end(&[]).await;
+    });
+}
+
+/// Each member has a setting that would keep it from its promotion, and an archive that hangs.
+#[test]
+fn a_promotion_goes_on_without_what_holds_it_up() {
+    on_machines(3, |network| async move {
+        let folder = tempfile::tempdir().expect("a directory");
+        hathi_test_support::osuser::give(folder.path());
+        let hangs = folder.path().join("hangs");
+        let command = format!("while test -e {}; do sleep 0.2; done; false", hangs.display());
+        let dcs = json!({"postgresql": {"recovery_conf": {"restore_command": command}}});
+        let mut test = start(network, dcs).await;
+        for standby in standbys(&test) {
+            execute(&test, standby, "ALTER SYSTEM SET synchronous_standby_names = 'former'").await;
+        }
+        std::fs::write(&hangs, "").expect("a file");
+        let (old, died) = (test.primary, Instant::now());
+        test.cluster.power_off(old);
+        let (new, _) = test.another_writes(old, died).await;
+        test.cluster.logged(new, "restarting without the archive").await;
+        std::fs::remove_file(&hangs).expect("the archive is back");
+        test.cluster.power_on(old);
+        end_under(test, new).await;
+    });
+}
