@@ -295,7 +295,7 @@ async fn promote(cycle: &mut Cycle<'_>) -> Decision {
         let line = "released leader key: the cluster went on without me";
         return Decision::release(line, ReleaseCause::Superseded);
     }
-    if let Some(until) = sync::detachment::awaited_stop(cycle) {
+    if let Some(until) = sync::detachment::awaited_stop(cycle).await {
         let why = "the former primary may still act on the other groups of Citus";
         cycle.add_reason(Rule::AwaitsFormerPrimary, why);
         // This wait is no lack of progress.

@@ -161,18 +161,19 @@ async fn check(cycle: &mut Cycle<'_>) -> Result<(), String> {
     ))
 }
 
-/// Returns the time until which the owner of the lock must not be promoted, because the former primary of a Citus group may
+/// Returns when to look again, if the owner of the lock must not be promoted because the former primary of a Citus group may
 /// still run. Detachment does not fence that primary: it changes the other groups without a commit of its own.
 ///
 /// The primary has been counting rounds since before its lock was revoked, and no rewrite of the lock can succeed now. The
 /// rounds between its last ping and the revocation are the margin for its stop.
-pub fn awaited_stop(cycle: &mut Cycle<'_>) -> Option<Millis> {
+pub async fn awaited_stop(cycle: &mut Cycle<'_>) -> Option<Millis> {
     let settings = &cycle.settings;
     if !settings.is_citus_group || is_mutated(Mutation::CitusSuccessorDoesNotWait) {
         return None;
     }
     let modes = [settings.fast_failover, ClusterSettings::stored(&cycle.view).fast_failover];
-    let (_, record) = former_primary(cycle).filter(|_| modes.contains(&FastFailoverMode::On))?;
+    let (primary, record) =
+        former_primary(cycle).filter(|_| modes.contains(&FastFailoverMode::On))?;
     if cycle.loop_state.detach.waived_for == Some(record.version) {
         return None;
     }
@@ -180,7 +181,14 @@ pub fn awaited_stop(cycle: &mut Cycle<'_>) -> Option<Millis> {
     let round_ms = round_length_ms(settings.fast_failover_timeout_ms, round_trip_ms);
     let now = cycle.now();
     let since = *cycle.loop_state.detach.awaits_stop_since.get_or_insert(now);
-    Some(since.plus(STEP_DOWN_ROUNDS * round_ms)).filter(|until| now < *until)
+    let until = Some(since.plus(STEP_DOWN_ROUNDS * round_ms)).filter(|until| now < *until)?;
+    // One that has given way has stopped already, and can say so.
+    let answer = ask(cycle, |name| *name == primary, round_ms.min(until.since(now))).next().await;
+    if answer.and_then(|(_, answer)| answer).is_some_and(|it| !it.has_lease && !it.may_write) {
+        cycle.loop_state.detach.waived_for = Some(record.version);
+        return None;
+    }
+    Some(until.min(now.plus(round_ms)))
 }
 
 /// True if the detached standby may have a commit that WAL with this end lacks. Known timelines are compared first.
