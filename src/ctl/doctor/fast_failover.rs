@@ -69,7 +69,10 @@ mod tests {
         for (changes, expected) in [
             (vec![], (Good, "fast_failover is on, and armed")),
             (vec![reports("recent_failover")], (Good, "not armed now: the last primary")),
-            (vec![("failover", Some(json!({"leader": "p1"})))], (Good, "not armed now: a switch")),
+            (
+                vec![("failover", Some(json!({"member": "p2"})))],
+                (Good, "not armed now: an operator"),
+            ),
             (vec![reports("asynchronous")], (Warning, "is off; set synchronous_mode to quorum")),
             (vec![("members/p3", Some(json!({})))], (Warning, "p3 does not take part")),
             (vec![("sync", None)], (Warning, "bring replicas back")),

@@ -314,7 +314,9 @@ async fn publish_withdrawal(ports: &Ports, complete: fn(MemberData) -> MemberDat
     let data = withdraw::exclude_from_sync(build_record(&settings, &pg, false, true, None));
     let data = complete(data);
     let by = Deadline(now.plus(settings.timing.retry_timeout_ms() / 2));
-    if write_beside_cycles(ports, &settings, data, by).await {
+    // Without a stream it confirms nothing, and a strict leader may have no other standby to name.
+    let streams = matches!(&pg.server, ServerStatus::Standby(standby) if standby.streaming);
+    if write_beside_cycles(ports, &settings, data, by).await && streams {
         withdraw::wait_until_unlisted(ports).await;
     }
 }

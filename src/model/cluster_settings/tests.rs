@@ -27,7 +27,10 @@ fn a_default_that_is_written_out_changes_nothing() {
         let document = key.names[0].rsplit('.').fold((key.default)(), nested);
         let issues: RefCell<Vec<String>> = RefCell::default();
         let settings = ClusterSettings::read(&Entry::new(&issues, "", &document));
-        assert_eq!(settings, ClusterSettings::default(), "{document}");
+        // But for this timeout, which wins over fast failover once it is written.
+        let has_start_timeout = key.names[0] == "primary_start_timeout";
+        let expected = ClusterSettings { has_start_timeout, ..ClusterSettings::default() };
+        assert_eq!(settings, expected, "{document}");
         assert!(issues.borrow().is_empty(), "{document}: {issues:?}");
     }
 }

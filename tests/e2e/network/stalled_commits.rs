@@ -84,11 +84,14 @@ fn a_standby_that_confirms_nothing_is_given_up() {
         let dcs = json!({"synchronous_mode": true, "postgresql": parameters});
         let test = start(network, dcs).await;
         let primary = test.cluster.nodes[test.primary].pg();
-        let find = "SELECT pid FROM pg_stat_replication WHERE sync_state = 'sync'";
-        let sender = sql::value(primary, find).await.expect("a sender").parse().expect("a process");
-        signal_pid(sender, Signal::STOP);
+        let find = "SELECT application_name FROM pg_stat_replication WHERE sync_state = 'sync'";
+        let name = sql::value(primary, find).await.expect("a synchronous standby");
+        let standby = test.cluster.nodes.iter().find(|node| node.name == name).expect("a node");
+        let receiver = sql::value(standby.pg(), "SELECT pid FROM pg_stat_wal_receiver").await;
+        let receiver = receiver.expect("a receiver").parse().expect("a process");
+        signal_pid(receiver, Signal::STOP);
         assert_eq!(test.writes(Instant::now()).await, test.primary, "{}", test.cluster.report());
-        signal_pid(sender, Signal::CONT);
+        signal_pid(receiver, Signal::CONT);
         let primary = test.primary;
         end_under(test, primary).await;
     });
