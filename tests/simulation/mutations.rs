@@ -21,6 +21,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 /// back and lose it again, without writing `/status` in between. `CutPrimaryGoesOnAlone` and `NeverRewritesLock` need
 /// the dead WAL senders of absent_standbys.rs, which looks for them. former_primary.rs does the same for the two
 /// mutations of Citus. `SlotSpeaksForConsumer` needs a calm cluster after the failover, so transcript.rs looks for it.
+/// The lockout of an isolated primary hides `ReloadDetaches`, so stalled_commits.rs stops the agent first.
 const MUTATIONS: &[(Mutation, bool, u64)] = &[
     (Mutation::PromoteWithoutLock, true, 1),
     (Mutation::IgnoreLeaseDeadline, true, 3),
@@ -93,7 +94,6 @@ const MUTATIONS: &[(Mutation, bool, u64)] = &[
     (Mutation::WaitsInSilence, true, 106),
     (Mutation::StandbysOfAnySite, true, 116),
     (Mutation::PromotesUndetached, true, 964),
-    (Mutation::ReloadDetaches, true, 311),
     (Mutation::OverwritesSuccessor, true, 1),
     (Mutation::NeverStepsDown, true, 828),
     (Mutation::IsolatedPrimaryServes, true, 732),

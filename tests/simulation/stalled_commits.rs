@@ -150,3 +150,29 @@ fn a_needless_or_a_missing_failover_is_found() {
         assert!(is_found, "{mutation:?} is not found");
     }
 }
+
+/// A primary returns to standbys whose replay is held. Its agent stands still, so only their detachment fences it.
+#[test]
+fn a_primary_without_its_agent_confirms_nothing_after_the_detachment() {
+    let fails = |seed| {
+        let mut run = Run::start_with(seed, 3, Quorum, |base| base.synchronous.strict = true);
+        let primary = run.primary;
+        run.strike("the primary is away for a moment", move |world| {
+            world.freeze_agent(primary);
+            world.isolate(primary, false);
+            world.lasts(2_500 * MS, move |world| world.isolate(primary, true));
+            for node in &mut world.nodes {
+                node.server.replay_held_until = world.now_us + 6 * SECOND;
+            }
+        });
+        run.executor.run_until(run.began + 8 * SECOND);
+        let world = run.executor.world.lock().unwrap();
+        assert_eq!(world.fast_failover.revoked, Some(primary), "seed {seed}");
+        world.failed.clone()
+    };
+    assert_eq!((1..=SEEDS).find_map(fails), None);
+    set_mutation(Some(Mutation::ReloadDetaches));
+    let found = (1..=SEEDS).find_map(fails);
+    set_mutation(None);
+    assert!(found.is_some(), "ReloadDetaches is not found");
+}
