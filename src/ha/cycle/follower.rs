@@ -222,6 +222,8 @@ fn restart_if_stalled(
     let could_follow = leader == Some(&upstream.name)
         && cycle.view.leader_member().is_some_and(is_running)
         && state.rewind == RewindState::NotNeeded
+        // There the remote primary has answered, and the standby leader may be dead.
+        && cycle.settings.standby_cluster.is_none()
         && !state.follower.wal_is_gone
         && !standby.replay_paused
         && standby.apply_delay.is_none();

@@ -5,7 +5,7 @@ use crate::tests::harness::{Scenario, TestWorld, down, running_task};
 use crate::tests::synchronous::recorded;
 use hathi_dcs::{Lsn, Role, Timeline};
 use hathi_model::observation::{ServerStatus, StandbyStatus, UnfinishedRewind};
-use hathi_model::settings::{FastFailoverMode, SynchronousMode};
+use hathi_model::settings::{FastFailoverMode, RemotePrimary, SynchronousMode};
 use hathi_model::task::{Task, TaskKind};
 
 fn with_fast_failover(script: &mut TestWorld) {
@@ -90,6 +90,11 @@ fn a_standby_that_neither_streams_nor_replays_is_restarted_once() {
         it.source = Err(hathi_model::effects::PgError::failed("source", "refused"));
     };
     assert_eq!(restarts(leader_is_down), [0; 0]);
+    let in_standby_cluster = |it: &mut TestWorld, _| {
+        let conn_url = Some("postgres://far:5432/postgres".into());
+        it.settings.standby_cluster = Some(RemotePrimary { conn_url });
+    };
+    assert_eq!(restarts(in_standby_cluster), [0; 0]);
     let archive_hangs = |it: &mut TestWorld, second| {
         with_fast_failover(it);
         it.pg.archive_wait_ms = second * 1_000;
