@@ -231,7 +231,9 @@ fn restart_if_stalled(
     // In a synchronous cluster commits may be waiting for this standby.
     let limit_ms = stall_limit_ms(&cycle.settings, &cycle.view).unwrap_or(RESTART_AFTER_MS);
     let is_archive_hung = cycle.pg.archive_wait_ms >= limit_ms.min(RESTART_AFTER_MS);
-    if stalls_ms < RESTART_AFTER_MS && !is_archive_hung {
+    // WAL that does not replay may be of another history. It has overwritten the segment, and a restart would replay it.
+    let has_rejected_wal = standby.received > standby.replayed;
+    if (stalls_ms < RESTART_AFTER_MS || has_rejected_wal) && !is_archive_hung {
         cycle.wake_at(now.plus(UNRESPONSIVE_POLL_MS));
         return None;
     }

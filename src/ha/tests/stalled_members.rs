@@ -75,7 +75,7 @@ fn a_standby_that_neither_streams_nor_replays_is_restarted_once() {
         let mut seconds = Vec::new();
         for second in 0..40 {
             scene = scene.later(1_000).set(|script| {
-                script.pg.server = without_stream(900);
+                script.pg.server = without_stream(1000);
                 change(script, second);
             });
             if matches!(scene.cycle().task, Some(Task::Follow { restart: true, .. })) {
@@ -85,7 +85,9 @@ fn a_standby_that_neither_streams_nor_replays_is_restarted_once() {
         seconds
     };
     assert_eq!(restarts(|_, _| ()), [12]);
-    assert_eq!(restarts(|it, second| it.pg.server = without_stream(900 + second)), [0; 0]);
+    assert_eq!(restarts(|it, second| it.pg.server = without_stream(1000 + second)), [0; 0]);
+    let rejects_wal = |it: &mut TestWorld, _| it.pg.server = without_stream(900);
+    assert_eq!(restarts(rejects_wal), [0; 0]);
     let leader_is_down = |it: &mut TestWorld, _| {
         it.source = Err(hathi_model::effects::PgError::failed("source", "refused"));
     };
