@@ -6,7 +6,7 @@ use hathi_test_support::chaos::{Fault, Mode, Options, Verdict, run};
 use hathi_test_support::{Agent, Store};
 use std::time::Duration;
 
-fn number(variable: &str) -> Option<u64> {
+pub fn number(variable: &str) -> Option<u64> {
     std::env::var(variable).ok().map(|text| text.parse().expect(variable))
 }
 

@@ -18,6 +18,7 @@ mod identity;
 mod init;
 mod modes;
 mod network_test;
+mod overload;
 mod router;
 mod single_faults;
 mod stalled_commits;

@@ -3,6 +3,7 @@
 mod init;
 mod template;
 
+use crate::disk::{self, Disk};
 use crate::leftovers::{self, Owner};
 use crate::network::{self, Machine, Network};
 use crate::ports::TestAddress;
@@ -20,7 +21,7 @@ use std::future::Future;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
-use std::process::{Command, ExitStatus};
+use std::process::{Command, ExitStatus, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -182,6 +183,26 @@ impl Node {
         let pid = text.lines().next()?.trim().parse().ok()?;
         alive(pid).then_some(pid)
     }
+
+    /// Those of the postmaster and its children whose title has one of these words.
+    pub fn server_processes(&self, words: &[&str]) -> Vec<u32> {
+        let is_chosen = |pid: &u32| {
+            let program = std::fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
+            let title = std::fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+            program == "postgres\n" && words.iter().any(|word| title.contains(word))
+        };
+        belonging_to(&self.dir).into_iter().filter(is_chosen).collect()
+    }
+
+    /// Returns a command for a client program of PostgreSQL that connects to this node.
+    pub fn client(&self, program: &str) -> tokio::process::Command {
+        let mut command = tokio::process::Command::new(Path::new(&yaml::bin_dir()).join(program));
+        command.env("PGHOST", self.host.to_string()).env("PGPORT", self.pg_port.to_string());
+        command.env("PGUSER", sql::SUPERUSER).env("PGPASSWORD", sql::SUPERUSER_PASSWORD);
+        command.env("PGDATABASE", "postgres").kill_on_drop(true);
+        command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
+        command
+    }
 }
 
 /// A running cluster. Dropping it ends all its processes.
@@ -194,6 +215,8 @@ pub struct Cluster {
     pub zookeeper: Option<ZooKeeper>,
     pub redis: Option<Redis>,
     pub kubernetes: Option<Kubernetes>,
+    /// One for each node, after [`Self::mount_disks`].
+    pub disks: Vec<Disk>,
     options: ClusterOptions,
     dir: tempfile::TempDir,
     _owner: Owner,
@@ -275,6 +298,7 @@ impl Cluster {
             zookeeper,
             redis,
             kubernetes,
+            disks: Vec::new(),
             options,
             dir,
             _owner: owner,
@@ -374,6 +398,15 @@ impl Cluster {
         let mut whole = yaml::node(&places, store, &dcs);
         yaml::merge(&mut whole, &self.options.local);
         write_private(&node.yaml(), &format!("{whole:#}"));
+    }
+
+    /// Puts the directory of each node on a disk of its own, before its agent starts. The log stays outside.
+    pub fn mount_disks(&mut self) {
+        for node in &self.nodes {
+            self.disks.push(Disk::mount(&node.dir, self.dir.path()));
+            let log = self.dir.path().join(format!("log-of-{}", node.name));
+            std::os::unix::fs::symlink(log, node.log()).expect("a link to the log");
+        }
     }
 
     /// Starts everything and waits until there is a leader and all others stream from it.
@@ -824,6 +857,7 @@ impl Drop for Cluster {
             let _ = copy_logs(self.dir.path(), &self.nodes);
             let _ = copy_logs(self.dir.path(), &self.witnesses);
         }
+        self.nodes.iter().take(self.disks.len()).for_each(|node| disk::repair(&node.dir));
         for node in self.nodes.iter_mut().chain(&mut self.witnesses) {
             drop(node.process.take());
         }

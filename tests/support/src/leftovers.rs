@@ -46,7 +46,9 @@ fn end(dir: &Path) -> bool {
     if flock(&lock, FlockOperation::NonBlockingLockExclusive).is_err() {
         return false;
     }
+    crate::disk::mounted_below(dir).iter().for_each(|place| crate::disk::repair(place));
     end_processes(dir);
+    crate::disk::mounted_below(dir).iter().for_each(|place| crate::disk::release(place));
     std::fs::remove_dir_all(dir).is_ok()
 }
 

@@ -12,6 +12,7 @@ pub mod check;
 pub mod citus;
 pub mod cluster;
 pub mod consul;
+pub mod disk;
 pub mod dns;
 pub mod etcd;
 pub mod fast_failover;
