@@ -70,7 +70,7 @@ impl StallCause {
         match self {
             Self::Crash => "PostgreSQL has crashed",
             Self::Hang => "PostgreSQL does not answer",
-            Self::Disk => "the WAL is not written",
+            Self::Disk => "a disk does not answer",
             Self::Standbys => "the standbys do not confirm",
         }
     }

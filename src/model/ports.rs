@@ -247,7 +247,7 @@ pub trait Postgres: Send + Sync {
         WalSample::Unknown
     }
 
-    /// Returns for what a process of this primary waits: for a standby, or else for the disk of the WAL.
+    /// Returns for what the work on this primary waits: for a standby, or else for a disk or the postmaster.
     async fn find_wal_wait(&self, _by: Deadline) -> Option<StallCause> {
         None
     }

@@ -22,6 +22,8 @@ use hathi_model::testing::mutation::{Mutation, is_mutated};
 pub const TOLERATED_ROUNDS: u64 = STALL_ROUNDS - ROUNDS;
 /// Rounds between two samples of an idle server.
 const IDLE_ROUNDS: u64 = 4;
+/// Samples of an idle server between two searches for work that waits and has written no WAL. A search reads all sessions.
+const SEARCH_SAMPLES: u64 = 12;
 
 /// What one round has shown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,13 +42,15 @@ pub struct CommitWatch {
     confirmed: Option<Lsn>,
     cause: Option<StallCause>,
     rounds: u64,
+    /// Samples since the last commit in which nothing waited.
+    rests: u64,
 }
 
 impl CommitWatch {
     fn note(&mut self, flow: Flow) {
         match flow {
             Flow::Passes(lsn) => *self = Self { confirmed: Some(lsn), ..Self::default() },
-            Flow::Rests => (self.cause, self.rounds) = (None, 0),
+            Flow::Rests => (self.cause, self.rounds, self.rests) = (None, 0, self.rests + 1),
             // If no commit has passed since the last change of the leader, another one is not likely to help.
             Flow::Stalls(_) if self.confirmed.is_none() => {}
             Flow::Stalls(cause) => (self.cause, self.rounds) = (Some(cause), self.rounds + 1),
@@ -109,9 +113,10 @@ async fn measure(ports: &Ports, before: CommitWatch, by: Deadline) -> Flow {
         }
         WalSample::Standby { .. } | WalSample::Unknown => return Flow::Rests,
     };
+    let is_search_due = before.rests < 3 || before.rests.is_multiple_of(SEARCH_SAMPLES);
     match confirmed {
         Some(lsn) if confirmed > before.confirmed => return Flow::Passes(lsn),
-        Some(lsn) if lsn >= inserted => return Flow::Rests,
+        Some(lsn) if lsn >= inserted && !is_search_due => return Flow::Rests,
         Some(_) | None => {}
     }
     let lacks_confirmation = confirmed < Some(flushed);

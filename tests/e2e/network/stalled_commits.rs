@@ -47,6 +47,24 @@ fn a_server_that_hangs_is_replaced() {
     });
 }
 
+/// Its sessions answer, and every new client waits.
+#[test]
+fn a_postmaster_that_hangs_is_replaced_when_no_commit_passes() {
+    on_machines(3, |network| async move {
+        let mut test = start(network, json!({})).await;
+        let (old, began) = (test.primary, Instant::now());
+        let session =
+            sql::connect(test.cluster.nodes[old].pg(), PATIENCE).await.expect("a session");
+        signal_pid(test.cluster.nodes[old].postmaster().expect("a postmaster"), Signal::STOP);
+        let end_writers = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity \
+                           WHERE query LIKE 'INSERT%' AND pid <> pg_backend_pid()";
+        session.client.simple_query(end_writers).await.expect("the writers end");
+        let (new, _) = test.another_writes(old, began).await;
+        test.led_by(new).await;
+        end_under(test, new).await;
+    });
+}
+
 /// The kernel goes on accepting connections.
 #[test]
 fn a_paused_container_is_replaced() {

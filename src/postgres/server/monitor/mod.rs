@@ -71,6 +71,8 @@ pub struct Monitor {
     supervisor: Arc<Supervisor>,
     last_known: Mutex<LastKnown>,
     clock_watch: Mutex<ClockWatch>,
+    /// The process for which commits were last found to wait, and how often it had gone to sleep.
+    waiter: Mutex<Option<(i32, u64)>>,
     /// Held while the marks of the archiver are read, so that a disk that hangs takes only one thread.
     marks_reader: Arc<tokio::sync::Mutex<()>>,
 }
@@ -86,6 +88,7 @@ impl Monitor {
             data_dir,
             supervisor,
             last_known: Mutex::default(),
+            waiter: Mutex::default(),
             clock_watch: Mutex::default(),
             marks_reader: Arc::default(),
         }
