@@ -466,13 +466,14 @@ keys! {
              this member had are lost.";
         Both "postgresql.rewind": Options =>
             "list or mapping of options | | reload | Options of `pg_rewind`. | not in 4.1.5.";
-        Both "postgresql.remove_data_directory_on_rewind_failure": Flag = "false" =>
-            "boolean | | reload | Copies a member again if `pg_rewind` failed.";
+        Both "postgresql.remove_data_directory_on_rewind_failure": Flag =>
+            "boolean | | reload | Copies a member again if `pg_rewind` failed, even if the old data have to go first. \
+             Without the key the copy is made only beside them, and with `false` never. | makes no copy without the key.";
         Both "postgresql.remove_data_directory_on_diverged_timelines": Flag = "false" =>
             "boolean | | reload | Copies a member again if its data diverged and `pg_rewind` cannot be used.";
-        Both "postgresql.reinitialize_without_wal": Flag = "false" =>
-            "boolean | | reload | Copies a standby again if it has no archive and the leader no longer has the WAL \
-             that the standby needs. | no such key.";
+        Both "postgresql.reinitialize_without_wal": Flag = "true" =>
+            "boolean | | reload | Copies a standby again, beside its old data, if it gets no WAL and nothing else \
+             helps. | no such key.";
     }
 
     "Scripts" {

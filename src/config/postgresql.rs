@@ -209,6 +209,8 @@ pub(super) fn read_merged_section(dynamic: &Reader<'_>, local: &Reader<'_>) -> P
     let mut rewind = tool_options(&pick("rewind"), Tool::Basebackup);
     remove_forbidden(&pick("rewind"), &mut rewind, &REWIND_FORBIDDEN);
     // In the older form, the presence of the user alone decides whether to rewind.
+    let on_rewind_failure = pick("remove_data_directory_on_rewind_failure");
+    let removes_after_rewind = on_rewind_failure.flag();
     let use_pg_rewind = if has_older_users(local) {
         local.has_key("pg_rewind")
     } else {
@@ -235,8 +237,8 @@ pub(super) fn read_merged_section(dynamic: &Reader<'_>, local: &Reader<'_>) -> P
         replica_method_timeout: pick("replica_method_timeout").count(),
         script_timeout: pick("script_timeout").count(),
         use_pg_rewind,
-        remove_data_directory_on_rewind_failure: pick("remove_data_directory_on_rewind_failure")
-            .flag(),
+        remove_data_directory_on_rewind_failure: removes_after_rewind,
+        may_copy_for_rewind: removes_after_rewind || !on_rewind_failure.is_present(),
         remove_data_directory_on_diverged_timelines: pick(
             "remove_data_directory_on_diverged_timelines",
         )

@@ -62,6 +62,8 @@ pub struct Postgresql {
     pub use_pg_rewind: bool,
     pub remove_data_directory_on_rewind_failure: bool,
     pub remove_data_directory_on_diverged_timelines: bool,
+    /// The user has not written `remove_data_directory_on_rewind_failure: false`.
+    pub may_copy_for_rewind: bool,
     /// Copy a standby again if its leader no longer has the WAL that it needs.
     pub reinitialize_without_wal: bool,
     pub delta_copy: DeltaCopyMode,

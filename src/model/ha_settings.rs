@@ -39,6 +39,8 @@ pub struct HaSettings {
     pub copies_without_leader: bool,
     pub remove_data_directory_on_rewind_failure: bool,
     pub remove_data_directory_on_diverged_timelines: bool,
+    /// The user has not written `remove_data_directory_on_rewind_failure: false`.
+    pub may_copy_for_rewind: bool,
     /// Published in the member record, already filtered.
     pub tags: Map<String, Value>,
     pub nofailover: bool,
@@ -85,6 +87,7 @@ impl HaSettings {
             copies_without_leader: false,
             remove_data_directory_on_rewind_failure: false,
             remove_data_directory_on_diverged_timelines: false,
+            may_copy_for_rewind: false,
             tags: Map::new(),
             nofailover: false,
             failover_priority: 1,

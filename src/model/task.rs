@@ -131,7 +131,7 @@ pub enum ReinitReason {
     Diverged,
     /// pg_rewind failed.
     RewindFailed,
-    /// No server has the WAL any more that it needs.
+    /// It gets no WAL, as when no server has that any more.
     WalIsGone,
     /// An operator asked for it. `from_leader`: copy from the leader only, by a base backup.
     /// `force`: the old data may be removed first if there is no room for both.
@@ -210,6 +210,18 @@ impl Task {
             | Self::Upgrade { .. }
             | Self::SingleUser => false,
         }
+    }
+
+    /// The server from which a copy or a rewind reads.
+    pub fn source(&self) -> Option<&Upstream> {
+        if let Self::Clone { source, .. }
+        | Self::Reinitialize { source, .. }
+        | Self::DeltaCopy { leader: source, .. }
+        | Self::Rewind { source, .. } = self
+        {
+            return Some(source);
+        }
+        None
     }
 
     pub fn kind(&self) -> TaskKind {

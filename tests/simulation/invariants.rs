@@ -607,7 +607,9 @@ impl World {
         let Some(data) = &self.nodes[node].server.data else { return };
         let cluster = self.store.initialize.as_ref().map(|(value, _)| value.as_str());
         let valid = cluster == Some(data.system_id.as_str());
-        if self.holds_key(node) && self.believes(node) && valid {
+        // The remote primary has the data of a standby cluster.
+        let follows_remote = self.remote.is_some() && !self.nodes[node].server.writable();
+        if self.holds_key(node) && self.believes(node) && valid && !follows_remote {
             let text =
                 format!("{} owns the lock and its data directory is {what}", self.name(node));
             self.violation("INV-20", text);

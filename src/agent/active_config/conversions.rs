@@ -54,6 +54,7 @@ pub fn ha_settings(
             .standby_cluster
             .as_ref()
             .map(|remote| remote_primary(remote, database)),
+        may_copy_for_rewind: section.may_copy_for_rewind,
         reinitialize_without_wal: section.reinitialize_without_wal,
         is_changing_passwords: (local.restapi.previous_password.iter())
             .zip(&local.restapi.authentication)

@@ -498,7 +498,7 @@ fn keys_of_postgresql_for_the_cluster() {
             ("50", "50"),
             ("60", "60"),
         ),
-        ("reinitialize_without_wal", |it| shown(it.reinitialize_without_wal), "false", ON, OFF),
+        ("reinitialize_without_wal", |it| shown(it.reinitialize_without_wal), "true", OFF, ON),
     ];
     let section = |key: &str, value: &str| yaml(&format!("postgresql: {{{key}: {value}}}"));
     for (key, read, default, (one, first), (other, second)) in rows {

@@ -6,6 +6,7 @@ use crate::outcome::CtlError;
 use crate::output::cluster_table;
 use clap::ValueEnum;
 use hathi_dcs::{ClusterView, Member, Role};
+use hathi_model::cluster_settings::ClusterSettings;
 
 /// The values of `--role`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
@@ -76,7 +77,17 @@ pub fn select_replicas<'a>(
     groups: &'a Groups,
     names: &[String],
 ) -> Result<Vec<&'a Member>, CtlError> {
-    select_by_role_and_name(console, groups, RoleFilter::Replica, names, "replica")
+    // A standby leader that cannot follow is copied like a replica. Each agent refuses what it must not do.
+    let is_cut_off = |(_, view): &(_, _)| {
+        ClusterView::leader_member(view).is_some_and(|it| {
+            names == [it.name.as_str()]
+                && !it.data.is_streaming()
+                && ClusterSettings::stored(view).standby_cluster.is_some()
+        })
+    };
+    let role =
+        if groups.views.iter().any(is_cut_off) { RoleFilter::Any } else { RoleFilter::Replica };
+    select_by_role_and_name(console, groups, role, names, "replica")
 }
 
 fn select_by_role_and_name<'a>(

@@ -3,11 +3,12 @@
 use crate::context::Cycle;
 use crate::decision::Decision;
 use crate::freshness;
-use crate::upstream::{clone_source, is_promotion_pending};
+use crate::upstream::{clone_source, is_promotion_pending, remote_primary};
 use hathi_model::observation::{DataDirContent, ServerStatus, WalEnd};
 use hathi_model::rule::Rule;
 use hathi_model::task::{ReinitReason, Task};
 use hathi_model::testing::mutation::{Mutation, is_mutated};
+use hathi_model::upstream::Upstream;
 
 /// The answer to the command.
 pub enum ReinitDecision {
@@ -69,7 +70,16 @@ fn is_beyond_history(cycle: &Cycle<'_>, end: WalEnd) -> bool {
             || rows.any(|row| row.timeline == end.timeline && row.switch_lsn < end.lsn))
 }
 
-/// Starts a new copy of the data directory: never on the leader, and only while there is a leader to copy from.
+/// Returns the remote primary, if this member leads a standby cluster and does not stream. If their histories have parted,
+/// only a copy of that server lets the site follow again.
+fn source_of_standby_leader(cycle: &Cycle<'_>) -> Option<Upstream> {
+    let is_cut_off = cycle.holds_lock()
+        && !(cycle.pg.alive && cycle.pg.may_become_primary())
+        && !matches!(&cycle.pg.server, ServerStatus::Standby(it) if it.streaming);
+    remote_primary(cycle).filter(|remote| is_cut_off && remote.has_address())
+}
+
+/// Starts a new copy of the data directory: never on a leader that does its work, and only while there is a leader.
 /// (INV-20)
 pub async fn reinitialize(
     cycle: &mut Cycle<'_>,
@@ -84,10 +94,11 @@ pub async fn reinitialize(
         return ReinitDecision::Refused("Cluster has no leader, can not reinitialize".into());
     };
     let mine = leader == *cycle.my_name() || cycle.lease.until(cycle.now()).is_some();
-    if mine && !is_mutated(Mutation::LeaderReinitializes) {
+    let remote = source_of_standby_leader(cycle);
+    if mine && remote.is_none() && !is_mutated(Mutation::LeaderReinitializes) {
         return ReinitDecision::Refused("I am the leader, can not reinitialize".into());
     }
-    let loss = find_loss(cycle);
+    let loss = find_loss(cycle).or(mine.then_some("what may be the only copy of some commits"));
     if let Some(loss) = loss.filter(|_| !force) {
         return ReinitDecision::NeedsConsent(format!(
             "a new copy would discard {loss}; save the data if you need them, and then reinitialize with force"
@@ -108,7 +119,7 @@ pub async fn reinitialize(
         ));
     }
     let source = if from_leader { cycle.upstream(&leader) } else { clone_source(cycle) };
-    let Some(source) = source else {
+    let Some(source) = remote.clone().or(source) else {
         return ReinitDecision::Refused(format!(
             "the leader {leader} has not published the address of its PostgreSQL, can not reinitialize"
         ));
@@ -117,13 +128,11 @@ pub async fn reinitialize(
         Rule::Reinitialize,
         format!("an operator asked for a new copy of {}", source.name),
     );
-    let follow = cycle.upstream(&leader).unwrap_or_else(|| source.clone());
+    let follow = remote.or_else(|| cycle.upstream(&leader)).unwrap_or_else(|| source.clone());
     let why = ReinitReason::Asked { from_leader, force };
     // A server that takes writes has to stop at once, without any checks before.
-    let task = if cycle.pg.tries_delta_copy
-        && !full
-        && !(cycle.pg.alive && cycle.pg.may_become_primary())
-    {
+    let takes_writes = cycle.pg.alive && cycle.pg.may_become_primary();
+    let task = if cycle.pg.tries_delta_copy && !full && !source.remote && !takes_writes {
         Task::DeltaCopy { leader: follow, fallback: Some(source), why }
     } else {
         // The task checks again, with more time.

@@ -6,8 +6,8 @@ use crate::cycle::operation::{self, Part};
 use crate::cycle::perform::{Outcome, perform};
 use crate::cycle::situation::{Facts, Situation, situation};
 use crate::cycle::{
-    creation, dcs_outage, election, follower, leader, name, outdated_dcs, pause, recovery, startup,
-    unfinished_rewind,
+    creation, dcs_outage, election, follower, leader, name, outdated_dcs, pause, recovery,
+    remedies, startup, unfinished_rewind,
 };
 use crate::decision::Decision;
 use hathi_dcs::State;
@@ -78,13 +78,16 @@ pub async fn decide(cycle: &mut Cycle<'_>, findings: &Findings) -> (Situation, O
         cycle.loop_state.recovery.start_timeout_ms = None;
     }
     let (mut current, mut is_paused) = (situation(&facts, None), false);
-    let decision = loop {
+    let mut decision = loop {
         is_paused |= current == Situation::Paused;
         match decide_in(cycle, findings, current, is_paused).await {
             Some(decision) => break decision,
             None => current = situation(&collect_facts(cycle, findings), Some(current)),
         }
     };
+    if matches!(current, Situation::Starting | Situation::Down | Situation::Follower) {
+        decision = remedies::copy_if_stuck(cycle, decision);
+    }
     cycle.loop_state.has_joined |= current >= Situation::Leader && !is_paused;
     let mut outcome = perform(cycle, decision).await;
     if is_paused {

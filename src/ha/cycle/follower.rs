@@ -2,16 +2,15 @@
 
 use crate::context::Cycle;
 use crate::cycle::rewind::rewind_if_needed;
-use crate::cycle::standby_cluster;
+use crate::cycle::{remedies, standby_cluster};
 use crate::decision::{Decision, DemotionCause};
 use crate::loop_state::LoopState;
 use crate::loop_state::follower::FOLLOW_CHECK_MS;
 use crate::loop_state::rewind::RewindState;
 use crate::rules::target_timeline;
 use crate::upstream::choose_upstream;
-use hathi_dcs::{Member, MemberName, Role, State};
+use hathi_dcs::{MemberName, Role};
 use hathi_model::advice::describe_delay;
-use hathi_model::fast_failover::stall_limit_ms;
 use hathi_model::observation::ServerStatus;
 use hathi_model::rule::Rule;
 use hathi_model::task::{ReinitReason, Task};
@@ -124,7 +123,9 @@ pub async fn apply_follow_plan(cycle: &mut Cycle<'_>, plan: FollowPlan) -> Decis
             if let Some(delay) = &delay {
                 cycle.add_reason(Rule::ApplyDelay, format!("{} {delay}", cycle.my_name()));
             }
-            if let Some(decision) = restart_if_stalled(cycle, &upstream, plan.leader.as_ref()) {
+            if let Some(decision) =
+                remedies::reconnect_or_restart(cycle, &upstream, plan.leader.as_ref()).await
+            {
                 return decision;
             }
             let line = Decision::line(plan.line).idle(is_idle);
@@ -205,48 +206,6 @@ pub async fn apply_follow_plan(cycle: &mut Cycle<'_>, plan: FollowPlan) -> Decis
     }
 }
 
-/// Time in milliseconds without a stream after which a standby is restarted. PostgreSQL has tried two new connections by
-/// then.
-const RESTART_AFTER_MS: u64 = 12_000;
-
-/// Restarts a standby, once, that neither streams nor replays although the leader has answered that it could follow.
-/// The result counts, and not that answer: PostgreSQL may aim at a dead timeline, or hang in its `restore_command`.
-fn restart_if_stalled(
-    cycle: &mut Cycle<'_>,
-    upstream: &Upstream,
-    leader: Option<&MemberName>,
-) -> Option<Decision> {
-    let ServerStatus::Standby(standby) = &cycle.pg.server else { return None };
-    let is_running = |it: &Member| it.data.state == Some(State::Running);
-    let (now, state) = (cycle.now(), &mut *cycle.loop_state);
-    let could_follow = leader == Some(&upstream.name)
-        && cycle.view.leader_member().is_some_and(is_running)
-        && state.rewind == RewindState::NotNeeded
-        // There the remote primary has answered, and the standby leader may be dead.
-        && cycle.settings.standby_cluster.is_none()
-        && !state.follower.wal_is_gone
-        && !standby.replay_paused
-        && standby.apply_delay.is_none();
-    let stalls_ms = state.follower.stream_stall_ms(standby, &upstream.name, could_follow, now)?;
-    // In a synchronous cluster commits may be waiting for this standby.
-    let limit_ms = stall_limit_ms(&cycle.settings, &cycle.view).unwrap_or(RESTART_AFTER_MS);
-    let is_archive_hung = cycle.pg.archive_wait_ms >= limit_ms.min(RESTART_AFTER_MS);
-    // WAL that does not replay may be of another history. It has overwritten the segment, and a restart would replay it.
-    let has_rejected_wal = standby.received > standby.replayed;
-    if (stalls_ms < RESTART_AFTER_MS || has_rejected_wal) && !is_archive_hung {
-        cycle.wake_at(now.plus(UNRESPONSIVE_POLL_MS));
-        return None;
-    }
-    state.follower.on_restart_for(&upstream.name);
-    if is_archive_hung {
-        cycle.add_warning(Rule::HungArchive, "the replay waits for restore_command in vain");
-        cycle.ports.postgres.skip_archive();
-    }
-    cycle.add_reason(Rule::NotStreaming, format!("no stream and no replay for {stalls_ms} ms"));
-    let task = Task::Follow { upstream: Some(upstream.clone()), restart: true };
-    Some(Decision::task(format!("restarting to stream from {}", upstream.name), task))
-}
-
 /// Time until the next cycle while this standby does not stream. Other members wait until it does,
 /// and no event reports that. The remote primary of another site may be away for long.
 fn streaming_poll_ms(upstream: &Upstream) -> u64 {
@@ -263,6 +222,7 @@ fn schedule_after_reload(
     let now = cycle.now();
     let loop_wait = cycle.settings.timing.loop_wait_ms();
     let name = upstream.map(|upstream| &upstream.name);
+    cycle.loop_state.remedies.restart_waits();
     if cycle.loop_state.follower.record_reload(name, now, loop_wait) {
         return line;
     }
@@ -295,7 +255,7 @@ pub async fn stop_streaming(
 }
 
 /// Handles a standby whose next WAL the upstream has removed; it would ask for that WAL for ever. An archive may still
-/// have it. Otherwise only a new copy helps, which is made unasked only if the configuration says so. (INV-20)
+/// have it. Otherwise only a new copy helps, which is the last of the remedies.
 async fn handle_missing_wal(
     cycle: &mut Cycle<'_>,
     upstream: &Upstream,
@@ -309,29 +269,15 @@ async fn handle_missing_wal(
     }
     let name = upstream.name.clone();
     cycle.add_failure(Rule::WalIsGone, format!("{name} no longer has all WAL that I need"));
-    let source = leader.and_then(|leader| cycle.upstream(leader));
-    match source {
-        Some(source)
-            if cycle.settings.reinitialize_without_wal
-                && !cycle.settings.pause
-                && !cycle.pg.tries_delta_copy =>
-        {
-            let task =
-                Task::Reinitialize { follow: source.clone(), source, why: ReinitReason::WalIsGone };
-            Some(Decision::task("reinitializing because the WAL that I need is gone", task))
-        }
-        // PostgreSQL first replays the WAL that it has, and may not need a copy after that.
-        Some(_)
-            if cycle.pg.tries_delta_copy
-                && matches!(&cycle.pg.server, ServerStatus::Standby(it) if it.received.is_none()) =>
-        {
-            None
-        }
-        Some(_) | None => {
-            let line = format!("the WAL that I need is gone from {name}: reinitialize me");
-            Some(Decision::line(line).again_at(cycle.now().plus(FOLLOW_CHECK_MS)))
-        }
+    // PostgreSQL first replays the WAL that it has, and may not need a copy after that.
+    if cycle.pg.tries_delta_copy
+        && leader.is_some()
+        && matches!(&cycle.pg.server, ServerStatus::Standby(it) if it.received.is_none())
+    {
+        return None;
     }
+    let line = format!("the WAL that I need is gone from {name}: reinitialize me");
+    Some(Decision::line(line).again_at(cycle.now().plus(FOLLOW_CHECK_MS)))
 }
 
 /// Time without progress after which the archive is taken to lack the next WAL.
@@ -344,7 +290,7 @@ async fn try_delta_copy(cycle: &mut Cycle<'_>, leader: Option<&MemberName>) -> O
         return None;
     }
     let (is_wal_gone, now) = (cycle.loop_state.follower.wal_is_gone, cycle.now());
-    let mut may_copy_all = is_wal_gone && cycle.settings.reinitialize_without_wal;
+    let mut may_copy_all = is_wal_gone && remedies::may_copy_unasked(cycle);
     let is_stalled = match &cycle.pg.server {
         ServerStatus::Standby(standby) if standby.from_archive => {
             // The archive may only be out of reach.

@@ -1,7 +1,7 @@
 //! This member owns the leader lock, or just lost it.
 
 use crate::context::Cycle;
-use crate::cycle::{hang, promotion_checks, slow_promotion, standby_cluster, unfinished_rewind};
+use crate::cycle::{hang, promotion_checks, remedies, slow_promotion, standby_cluster};
 use crate::decision::{Decision, DemotionCause, ReleaseCause};
 use crate::fitness::is_disk_dead;
 use crate::loop_state::RunningTask;
@@ -510,7 +510,7 @@ pub async fn supervise_task(cycle: &mut Cycle<'_>, task: RunningTask) -> Decisio
             supervise_crash_recovery(cycle, task, line).await
         }
         OnLockLoss::Continue => {
-            unfinished_rewind::end_without_source(cycle, task);
+            remedies::end_without_source(cycle, task);
             line
         }
         OnLockLoss::Cancel | OnLockLoss::CancelAndStop if cycle.settings.pause => line,

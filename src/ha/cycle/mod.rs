@@ -19,6 +19,7 @@ mod pause;
 pub mod perform;
 mod promotion_checks;
 mod recovery;
+mod remedies;
 mod replication_slots;
 mod restore;
 mod restore_undo;

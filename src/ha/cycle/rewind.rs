@@ -463,6 +463,7 @@ async fn fetch_source_history(
         Err(error) => {
             let why = format!("{} does not answer: {error}", source.name);
             cycle.add_failure(Rule::SourceNotReady, why);
+            cycle.loop_state.remedies.restart_waits();
             None
         }
     }

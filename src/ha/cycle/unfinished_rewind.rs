@@ -4,16 +4,15 @@
 //! the options that protect diverged data are off: it does not hold the member's own data any more.
 
 use crate::context::Cycle;
-use crate::cycle::{leader, rewind, standby_cluster};
+use crate::cycle::{rewind, standby_cluster};
 use crate::decision::{Decision, ReleaseCause};
-use crate::loop_state::RunningTask;
 use crate::loop_state::rewind::RewindState;
 use crate::upstream::{clone_source, is_promotion_pending, remote_primary};
 use hathi_dcs::State;
 use hathi_model::decision::Lock;
 use hathi_model::observation::UnfinishedRewind;
 use hathi_model::rule::Rule;
-use hathi_model::task::{ReinitReason, Task, TaskKind};
+use hathi_model::task::{ReinitReason, Task};
 use hathi_model::testing::mutation::{Mutation, is_mutated};
 use hathi_model::upstream::{SourceHistory, Upstream};
 
@@ -110,21 +109,6 @@ pub async fn repair(cycle: &mut Cycle<'_>) -> Option<Decision> {
         }
         Repair::FullCopy(why) => reinitialize(cycle, why),
     })
-}
-
-/// Ends a running rewind whose source leads no more. No other member could finish it, and pg_rewind would wait for a
-/// dead or paused machine.
-pub fn end_without_source(cycle: &mut Cycle<'_>, task: RunningTask) {
-    let (Some(UnfinishedRewind { source, .. }), Lock::Other { holder }) =
-        (&cycle.pg.unfinished_rewind, &cycle.lock)
-    else {
-        return;
-    };
-    let is_running = task.kind == TaskKind::Rewind && !task.is_cancelled;
-    if is_running && source != holder && cycle.settings.standby_cluster.is_none() {
-        cycle.add_reason(Rule::TaskCancelled, format!("{source} leads no more; the rewind ends"));
-        leader::cancel_task(cycle, task);
-    }
 }
 
 /// Replaces the data directory by a copy of the leader. A standby cluster in which no other member

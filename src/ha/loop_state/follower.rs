@@ -2,7 +2,7 @@
 
 use crate::loop_state::rewind::RewindState;
 use hathi_dcs::{Lsn, MemberName, Millis, Timeline};
-use hathi_model::observation::{Observation, ServerStatus, StandbyStatus};
+use hathi_model::observation::{Observation, ServerStatus};
 use serde::{Deserialize, Serialize};
 
 /// Interval at which a standby that still does not stream checks again whether it can follow.
@@ -29,10 +29,6 @@ pub struct FollowerState {
     last_reload: Option<(Option<MemberName>, Millis)>,
     /// The position of a standby that restores from an archive, and since when it has been there.
     restored_to: Option<(Lsn, Millis)>,
-    /// The same for a standby that follows its upstream, and does not stream.
-    stalled_at: Option<(Option<Lsn>, Millis)>,
-    /// The upstream from which it has not streamed since a restart for that purpose, and its position then.
-    restarted_for: Option<(MemberName, Option<Lsn>)>,
 }
 
 impl FollowerState {
@@ -101,7 +97,6 @@ impl FollowerState {
         now: Millis,
         interval_ms: u64,
     ) -> bool {
-        self.stalled_at = None;
         let last = self.last_reload.replace((upstream.cloned(), now));
         last.is_some_and(|(name, at)| name.as_ref() == upstream && now.since(at) < interval_ms)
     }
@@ -111,28 +106,6 @@ impl FollowerState {
     pub fn archive_stall_ms(&mut self, replayed: Lsn, is_paused: bool, now: Millis) -> u64 {
         self.restored_to.take_if(|(lsn, _)| *lsn != replayed || !self.wal_is_gone || is_paused);
         now.since(self.restored_to.get_or_insert((replayed, now)).1)
-    }
-
-    /// Returns for how many milliseconds this standby has neither streamed nor replayed while it `could_follow`. `None`:
-    /// that is not so, or a restart has not helped with this upstream.
-    pub fn stream_stall_ms(
-        &mut self,
-        standby: &StandbyStatus,
-        upstream: &MemberName,
-        could_follow: bool,
-        now: Millis,
-    ) -> Option<u64> {
-        // A WAL receiver shows as streaming for a moment even if its request is refused.
-        self.restarted_for.take_if(|(name, lsn)| {
-            name != upstream || standby.streaming && standby.replayed > *lsn
-        });
-        let stalls = could_follow && !standby.streaming && self.restarted_for.is_none();
-        self.stalled_at.take_if(|(lsn, _)| !stalls || *lsn != standby.replayed);
-        stalls.then(|| now.since(self.stalled_at.get_or_insert((standby.replayed, now)).1))
-    }
-
-    pub fn on_restart_for(&mut self, upstream: &MemberName) {
-        self.restarted_for = self.stalled_at.take().map(|(lsn, _)| (upstream.clone(), lsn));
     }
 
     /// Makes every timeline of the leader count as a new one.

@@ -13,6 +13,7 @@ pub mod leader;
 pub mod name;
 pub mod records;
 pub mod recovery;
+pub mod remedies;
 pub mod rewind;
 pub mod small_parts;
 pub mod switchover;
@@ -27,6 +28,7 @@ use crate::loop_state::leader::LeaderState;
 use crate::loop_state::name::NameState;
 use crate::loop_state::records::RecordsState;
 use crate::loop_state::recovery::RecoveryState;
+use crate::loop_state::remedies::RemedyState;
 use crate::loop_state::rewind::{RewindAttempts, RewindState};
 use crate::loop_state::small_parts::{
     LastSeen, PauseState, RestartWait, RestoreState, SlotMaintenance,
@@ -96,6 +98,7 @@ pub struct LoopState {
     pub rewind: RewindState,
     pub rewind_attempts: RewindAttempts,
     pub follower: FollowerState,
+    pub remedies: RemedyState,
     pub election: ElectionState,
     pub gate: GateState,
     pub records: RecordsState,
@@ -186,6 +189,7 @@ impl LoopState {
             | Task::Upgrade { .. }
             | Task::Restart { .. } => false,
         };
+        self.remedies.source = task.source().filter(|it| !it.remote).map(|it| it.name.clone());
         let (name, kind) = (task.name(), task.kind());
         let is_handover = *task == Task::Demote(Demotion::Graceful);
         self.switchover.wait.take_if(|_| is_handover);
@@ -230,6 +234,7 @@ impl LoopState {
                 if matches!(report.outcome, TaskOutcome::DataKept(_)) => {}
             TaskKind::Clone => {
                 self.follower.forget_missing_wal();
+                self.remedies.has_new_copy = has_succeeded;
                 self.gate.forget_divergence();
                 self.origin.reset();
                 self.slots.forget_copies();

@@ -74,12 +74,21 @@ impl ProgressMonitor {
     /// Notes an attempt of the promotion. Returns for how many milliseconds the promotion has made no progress.
     pub fn promotion_stall_ms(&mut self, now: Millis) -> u64 {
         let since = *self.promotes_since.get_or_insert(now);
-        now.since(since.max(self.moved_at))
+        self.standstill_ms(since, now)
     }
 
     /// Gives the promotion its whole time again.
     pub fn restart_promotion(&mut self) {
         self.promotes_since = None;
+    }
+
+    /// Returns for how many milliseconds a task that began `since` has made no progress.
+    pub fn standstill_ms(&self, since: Millis, now: Millis) -> u64 {
+        now.since(since.max(self.moved_at))
+    }
+
+    pub fn furthest_replay(&self) -> Option<Lsn> {
+        self.furthest.0
     }
 
     /// True if this standby reports that it gets no WAL.
@@ -186,7 +195,7 @@ pub fn update(monitor: &mut ProgressMonitor, end: CycleEnd<'_>, line: Option<&st
     let work_limit_ms = grace_period_ms.max(u64::from(settings.primary_start_timeout) * 1000);
     let work_ms = task
         .filter(|(kind, _)| *kind != TaskKind::Promote)
-        .map(|(_, since)| now.since(since.max(monitor.moved_at)));
+        .map(|(_, since)| monitor.standstill_ms(since, now));
     let is_recovering = pg.server == ServerStatus::Starting && pg.start_stalls_ms == 0;
     let is_working = !monitor.has_failed_task && (work_ms.is_some() || is_recovering);
     monitor.counted_until = (!is_working).then_some(now);
@@ -214,7 +223,8 @@ pub fn update(monitor: &mut ProgressMonitor, end: CycleEnd<'_>, line: Option<&st
 /// Returns the advice for a member that does not stream, if it must not be the usual one, which names a new copy.
 fn advice_on_stream(lock: &Lock, copy_loss: Option<&str>) -> Option<String> {
     if matches!(lock, Lock::Mine { .. }) {
-        let advice = "correct standby_cluster, or remove the cause on the remote server; the agent tries again";
+        let advice = "correct standby_cluster, or remove the cause on the remote server; the agent tries again. If the \
+                      histories have parted, save the data and rebuild this member first, and then the others";
         return Some(advice.to_owned());
     }
     let loss = copy_loss?;

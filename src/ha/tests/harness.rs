@@ -306,6 +306,7 @@ impl Scenario {
             copies_without_leader: false,
             remove_data_directory_on_rewind_failure: false,
             remove_data_directory_on_diverged_timelines: false,
+            may_copy_for_rewind: false,
             tags: Map::new(),
             nofailover: false,
             failover_priority: 1,

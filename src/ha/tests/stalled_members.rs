@@ -1,9 +1,12 @@
-//! A winner that is not promoted, a standby that does not stream, and a rewind without its source.
+//! A winner that is not promoted, a standby that does not stream, and a task without its source.
 
+use crate::loop_state::LoopState;
+use crate::loop_state::rewind::RewindState;
 use crate::tests::effect::*;
-use crate::tests::harness::{Scenario, TestWorld, down, running_task};
+use crate::tests::harness::{Scenario, TestWorld, down, running_task, standby};
 use crate::tests::synchronous::recorded;
-use hathi_dcs::{Lsn, Role, Timeline};
+use hathi_dcs::{Lsn, Role, State, Timeline};
+use hathi_model::effects::PgError;
 use hathi_model::observation::{ServerStatus, StandbyStatus, UnfinishedRewind};
 use hathi_model::settings::{FastFailoverMode, RemotePrimary, SynchronousMode};
 use hathi_model::task::{Task, TaskKind};
@@ -89,7 +92,7 @@ fn a_standby_that_neither_streams_nor_replays_is_restarted_once() {
     let rejects_wal = |it: &mut TestWorld, _| it.pg.server = without_stream(900);
     assert_eq!(restarts(rejects_wal), [0; 0]);
     let leader_is_down = |it: &mut TestWorld, _| {
-        it.source = Err(hathi_model::effects::PgError::failed("source", "refused"));
+        it.source = Err(PgError::failed("source", "refused"));
     };
     assert_eq!(restarts(leader_is_down), [0; 0]);
     let in_standby_cluster = |it: &mut TestWorld, _| {
@@ -105,14 +108,90 @@ fn a_standby_that_neither_streams_nor_replays_is_restarted_once() {
 }
 
 #[test]
-fn a_rewind_ends_when_its_source_leads_no_more() {
-    for (source, ends) in [("b", false), ("c", true)] {
+fn a_stream_that_brings_no_wal_is_renewed_and_then_the_server() {
+    let remedies = |leaders_end: u64| {
+        let (mut scene, mut seen) = (Scenario::replica(), Vec::new());
+        for second in 0..40 {
+            scene = scene.later(1_000).set(|script| {
+                script.pg.server = standby(1000);
+                for member in &mut script.view.members {
+                    member.data.xlog_location = Some(Lsn(leaders_end));
+                }
+            });
+            let came = scene.cycle();
+            if came.task.is_some() || came.line.starts_with("connecting to") {
+                seen.push((second, came.task.is_some()));
+            }
+        }
+        seen
+    };
+    assert_eq!(remedies(2000), [(12, false), (13, true)]);
+    assert_eq!(remedies(1000), []);
+}
+
+/// Returns the second at which a standby without a stream begins a copy.
+fn copies_at(change: fn(&mut TestWorld, u64), state: fn(&mut LoopState)) -> Option<u64> {
+    let mut scene = Scenario::replica();
+    for second in 0..200 {
+        scene = scene.later(1_000).remember(state).set(|script| {
+            script.pg.server = without_stream(1000);
+            (script.settings.reinitialize_without_wal, script.settings.may_copy_for_rewind) =
+                (true, true);
+            change(script, second);
+        });
+        if matches!(scene.cycle().task, Some(Task::Reinitialize { .. })) {
+            return Some(second);
+        }
+    }
+    None
+}
+
+#[test]
+fn a_new_copy_is_the_last_remedy_and_discards_nothing() {
+    type Change = fn(&mut TestWorld, u64);
+    let rows: [(&str, Change, Option<u64>); 7] = [
+        ("nothing else helps", |_, _| (), Some(76)),
+        ("forbidden", |it, _| it.settings.reinitialize_without_wal = false, None),
+        ("paused", |it, _| it.settings.pause = true, None),
+        ("it replays", |it, second| it.pg.server = without_stream(1000 + second), None),
+        ("it rejects the leader's WAL", |it, _| it.pg.server = without_stream(900), None),
+        ("delayed", |it, _| it.pg.storage.has_apply_delay = true, None),
+        ("the leader is out of reach", |it, _| it.source = Err(PgError::failed("a", "b")), None),
+    ];
+    for (what, change, expected) in rows {
+        assert_eq!(copies_at(change, |_| ()), expected, "{what}");
+    }
+    assert_eq!(copies_at(|_, _| (), |it| it.remedies.has_new_copy = true), None);
+}
+
+#[test]
+fn a_new_copy_follows_rewinds_that_fail() {
+    let has_diverged = |it: &mut LoopState| it.rewind = RewindState::Needed;
+    assert_eq!(copies_at(|it, _| it.pg.can_rewind = true, has_diverged), Some(76));
+    assert_eq!(copies_at(|it, _| it.pg.can_rewind = false, has_diverged), None);
+    let is_forbidden = |it: &mut TestWorld, _| {
+        (it.pg.can_rewind, it.settings.may_copy_for_rewind) = (true, false);
+    };
+    assert_eq!(copies_at(is_forbidden, has_diverged), None);
+}
+
+#[test]
+fn a_task_ends_when_its_source_leads_no_more() {
+    for (kind, source, after_ms, ends) in [
+        (TaskKind::Rewind, "b", 0, false),
+        (TaskKind::Rewind, "gone", 0, true),
+        (TaskKind::Clone, "b", 12_000, false),
+        (TaskKind::Clone, "gone", 11_000, false),
+        (TaskKind::Clone, "gone", 12_000, true),
+    ] {
         let scene = Scenario::replica().set(|script| {
             down(&mut script.pg);
-            let (source, timeline) = (source.into(), Timeline(2));
-            script.pg.unfinished_rewind = Some(UnfinishedRewind { source, timeline });
+            script.pg.state = State::CreatingReplica;
+            let rewind = UnfinishedRewind { source: source.into(), timeline: Timeline(2) };
+            script.pg.unfinished_rewind = (kind == TaskKind::Rewind).then_some(rewind);
         });
-        let came = running(scene, TaskKind::Rewind).cycle();
-        assert_eq!(came.did(Cancel), ends, "{came:?}");
+        let scene = running(scene, kind).remember(|it| it.remedies.source = Some(source.into()));
+        let came = scene.later(after_ms).cycle();
+        assert_eq!(came.did(Cancel), ends, "{kind:?} from {source} after {after_ms}: {came:?}");
     }
 }

@@ -99,6 +99,48 @@ async fn a_failed_rewind_is_repeated_after_a_pause() {
     assert_never_logged(&cluster, 0, "reinitializing");
 }
 
+/// Every rewind fails before it changes anything.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_new_copy_follows_rewinds_that_fail() {
+    let mut cluster = with_diverged_primary(json!({}), None).await;
+    let revoke = "REVOKE EXECUTE ON FUNCTION pg_read_binary_file(text) FROM rewind_user";
+    execute(&cluster, 1, revoke).await;
+    cluster.start_agent(0);
+    reports(&cluster, 0, "replication", "this member has not streamed").await;
+    cluster.logged(0, "reinitializing because nothing else has helped").await;
+    has_marks(&cluster, 0, "first later").await;
+    has_no_problem(&cluster, 0).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_standby_whose_wal_is_gone_is_copied_again() {
+    let parameters = json!({"max_slot_wal_keep_size": 0, "wal_keep_size": "16MB"});
+    let postgresql = json!({"delta_copy": "off", "parameters": parameters});
+    let mut cluster = prepare(2, json!({"postgresql": postgresql})).await;
+    start(&mut cluster).await;
+    lose(&mut cluster, &[1]).await;
+    let switch = "SELECT pg_logical_emit_message(true, '', repeat('x', 40000000)), pg_switch_wal()";
+    for statement in [switch, "CHECKPOINT", "CHECKPOINT"] {
+        execute(&cluster, 0, statement).await;
+    }
+    mark(&cluster, 0, "later").await;
+    cluster.start_agent(1);
+    cluster.logged(1, "reinitializing because the WAL that I need is gone").await;
+    has_marks(&cluster, 1, "first later").await;
+}
+
+/// The receiver goes on showing as streaming, and does not end for a new connection.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_receiver_that_hangs_is_replaced() {
+    let mut cluster = prepare(2, json!({})).await;
+    start(&mut cluster).await;
+    pause_backend(&cluster, 1, "walreceiver").await;
+    mark(&cluster, 0, "later").await;
+    cluster.logged(1, "connecting to node1 again").await;
+    has_marks(&cluster, 1, "first later").await;
+    assert_never_logged(&cluster, 1, "reinitializing");
+}
+
 /// The startup process of the winner stands still, as on a disk that hangs.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_promotion_that_never_ends_gives_way() {

@@ -178,6 +178,29 @@ async fn primary_cluster_becomes_a_standby_cluster() {
     }
 }
 
+/// Both sites have begun a timeline 2, so no rewind is possible.
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn a_site_with_another_history_follows_after_new_copies() {
+    let first = primary_cluster().await;
+    let site = || standby_cluster(&first, ClusterOptions { nodes: 1, ..options(Store::Raft) });
+    let (main, other) = (site().await, site().await);
+    for (cluster, rows) in [(&other, "(99)"), (&main, "(2), (3)")] {
+        led(cluster, None).await;
+        run(&first, 0, "CREATE TEMP TABLE more_wal ()").await;
+        patch(cluster, 0, json!({"standby_cluster": null})).await;
+        cluster.healthy().await;
+        run(cluster, 0, &format!("INSERT INTO rows VALUES {rows}")).await;
+    }
+    patch(&other, 0, json!({"standby_cluster": section(&main)})).await;
+    other.logged(0, "my timeline diverged from the leader's").await;
+    let answer = other.send(0, "POST", "/reinitialize", json!({})).await.expect("an answer");
+    assert!(answer.body.contains("the only copy of some commits"), "{}", answer.body);
+    let (code, said) = other.run_ctl(0, "reinit hathi-test node1 --force").await;
+    assert_eq!(code, 0, "{said}");
+    has_rows(&other, 0, 3).await;
+    no_node_is_writable(&other).await;
+}
+
 /// Proves INV-36 for a standby cluster: a real Patroni and two of our members follow the same remote
 /// primary, and each becomes the leader when the other's node dies.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
