@@ -6,7 +6,7 @@
 //! tests/scripts/chaos --seed N --minutes M --store raft|etcd|consul|zookeeper|redis|kubernetes --mode async|sync|quorum|fast|failsafe --nodes 3
 //!               [--agent hathi|patroni] [--guard off] [--ttl SECONDS] [--only FAULT,...] [--schedule COUNT] [--defects all|DEFECT[+DEFECT],...]
 //! ```
-//! Exit codes: 0 (clean), 1 (two writers, or a false forecast), 2 (in doubt), 64 (no such option), 77 (this machine or user
+//! Exit codes: 0 (clean), 1 (two writers, or a false or late forecast), 2 (in doubt), 64 (no such option), 77 (this machine or user
 //! permits no network namespaces: nothing was tested).
 
 use hathi_test_support::chaos::{
@@ -103,7 +103,7 @@ fn try_forecasts(
         wrong.extend(result.is_err().then_some(names));
         println!("{names}: {}", result.unwrap_or_else(|why| why));
     }
-    println!("verdict: {} of {} forecasts were false {wrong:?}", wrong.len(), trials.len());
+    println!("verdict: {} of {} forecasts were false or late {wrong:?}", wrong.len(), trials.len());
     ExitCode::from(u8::from(!wrong.is_empty()))
 }
 

@@ -94,6 +94,14 @@ pub const TABLE: &str = "hathi_rows";
 /// Time limits of a writer for its login and, usually, for each row. A row without an answer is in doubt.
 const ANSWER_LIMIT: Duration = Duration::from_secs(5);
 
+/// The statement that creates [`TABLE`].
+pub(crate) fn table_definition() -> String {
+    format!(
+        "CREATE TABLE IF NOT EXISTS {TABLE} (id bigint PRIMARY KEY, node int, \
+         at timestamptz DEFAULT clock_timestamp())"
+    )
+}
+
 impl Writers {
     /// Creates the table on the leader and starts one writer a node.
     pub async fn start(cluster: &Cluster) -> Self {
@@ -105,11 +113,7 @@ impl Writers {
         cluster
             .wait("the writers' table", || async {
                 let leader = cluster.leader().await?;
-                let ddl = format!(
-                    "CREATE TABLE IF NOT EXISTS {TABLE} (id bigint PRIMARY KEY, node int, \
-                     at timestamptz DEFAULT clock_timestamp())"
-                );
-                sql::query(cluster.nodes[leader].pg(), &ddl).await
+                sql::query(cluster.nodes[leader].pg(), &table_definition()).await
             })
             .await;
         let places = cluster.nodes.iter().map(|node| (node.machine(), node.pg()));

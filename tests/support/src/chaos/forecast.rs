@@ -4,20 +4,24 @@
 //!  a new cluster ─► hidden defects ─► `explain --if-lost` ─► the leader loses its power ─► does the application work?
 //! ```
 //! Only the member with the defects may lead, so that no luck in the election hides them.
+//! With fast failover, a forecast that promises a successor also promises its first commit within [`BOUND`].
 
-use super::Options;
 use super::defects::{DEFECTS, Defect, LEADER, SUCCESSOR, THIRD};
-use crate::{Cluster, Network, osuser, sql, wait, yaml};
+use super::{Mode, Options};
+use crate::writers::{Pace, table_definition};
+use crate::{Cluster, Network, Writers, osuser, sql, stall, wait, yaml};
 use serde_json::{Value, json};
 use std::process::Command;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// The lease unless the options have one, in seconds. Its cycles take two seconds.
 const TTL: u32 = 20;
 /// Time in which every check has run again, and that in which the application has to work after the lease.
 const CHECKS_TIME: Duration = Duration::from_secs(80);
 const RECOVERY_TIME: Duration = Duration::from_secs(20);
+/// Longest time without a commit after two failures: the defect and the death.
+const BOUND: Duration = Duration::from_secs(8);
 
 /// The C library takes this locale for C.utf8, which every machine has, and PostgreSQL gives it a version.
 const SCHEMA: &str = "\
@@ -53,7 +57,7 @@ pub fn find_defects(names: &str) -> Result<Vec<Defect>, String> {
 /// Runs one trial on three machines, and returns the forecast together with what has happened.
 ///
 /// # Errors
-/// The same text, if the forecast was a false promise or a false alarm.
+/// The same text, if the forecast was a false promise or a false alarm, or if the writes came back too late.
 pub async fn try_forecast(
     network: &Arc<Network>,
     options: &Options,
@@ -77,9 +81,23 @@ pub async fn try_forecast(
     let before = sql::value(cluster.nodes[LEADER].pg(), &format!("{rows}{last}")).await?;
     let forecast = forecast(&cluster).await;
 
+    // The application's psql is too slow for a clock. A standby refuses these rows, so the cluster stays idle.
+    let pace = Pace::Constant(Duration::from_millis(50));
+    let place = (cluster.nodes[SUCCESSOR].machine(), cluster.nodes[SUCCESSOR].pg());
+    let writer = Writers::on_places([place].into_iter(), pace, wait::PATIENCE);
+    let died = Instant::now();
     cluster.power_off(LEADER);
     let limit = Duration::from_secs(ttl.into()) + RECOVERY_TIME;
     let reality = wait::until_within("service", limit, || serves(&cluster, SUCCESSOR)).await;
+    let first = match reality {
+        Ok(()) => {
+            writer.accepts_after(died).await.ok().and(writer.with_rows(|it| it.first().cloned()))
+        }
+        Err(_) => None,
+    };
+    drop(writer);
+    let waited = first.map(|row| (row.acked - died, stall::allowance(died, row.acked)));
+    let is_in_time = waited.is_some_and(|(waited, allowance)| waited <= BOUND + allowance);
     let after = sql::value(cluster.nodes[SUCCESSOR].pg(), &format!("{rows}{last}")).await;
     let logs = cluster.nodes.iter().flat_map(|node| std::fs::read_to_string(node.log()));
     let was_at_once = logs.collect::<String>().contains("fast failover: revoked");
@@ -94,9 +112,13 @@ pub async fn try_forecast(
         (false, Err(_)) => Some("a false promise"),
         _ if forecast["leaders"] != json!(["node2"]) => Some("another leader"),
         _ if forecast["may_lose_commits"] == false && after != Ok(before) => Some("lost commits"),
+        _ if options.mode == Mode::Fast && !is_in_time => Some("writes came back too late"),
         _ => (forecast["at_once"] == true && !was_at_once).then_some("a late failover"),
     };
-    let text = format!("forecast {forecast}, reality {reality:?}");
+    let mut text = format!("forecast {forecast}, reality {reality:?}");
+    if let Some((waited, allowance)) = waited {
+        text += &format!(", writes after {waited:.1?} (the machine excuses {allowance:.1?})");
+    }
     match verdict {
         Some(verdict) => Err(format!("{verdict}: {text}\n{report}")),
         None => Ok(text),
@@ -123,6 +145,7 @@ async fn start(network: &Arc<Network>, options: &Options, defects: &[Defect]) ->
     (0..cluster.nodes.len()).for_each(|i| cluster.start_agent(i));
     assert_eq!(cluster.healthy().await, LEADER);
     sql::query(cluster.nodes[LEADER].pg(), SCHEMA).await.expect("the schema");
+    sql::query(cluster.nodes[LEADER].pg(), &table_definition()).await.expect("the writer's table");
     cluster.wait("service", || serves(&cluster, LEADER)).await;
     cluster
 }
