@@ -1,7 +1,7 @@
 //! Measures hathi beside real Patroni, on this machine, in one run, and prints a table of medians.
 //! Nothing here is a test: a slow machine gives slow numbers, and the ratio is what counts.
 //!
-//! `scripts/bench [--rounds N] [--baseline PROGRAM] [--only hathi-raft|hathi-etcd|patroni-etcd]... [--part idle|failover|switchover|http|crowd|ctl|restart|balancers|drivers|delta|upgrade|lease|stalls|exposure|fast|fast-haproxy|fast-store|fast-nine|fast-idle|busy|busy-…|floating|citus]...`
+//! `scripts/bench [--rounds N] [--baseline PROGRAM] [--only hathi-raft|hathi-etcd|patroni-etcd]... [--part idle|failover|switchover|http|crowd|ctl|restart|balancers|drivers|delta|upgrade|lease|stalls|exposure|fast|fast-haproxy|fast-store|fast-nine|fast-idle|busy|busy-…|stops|stops-…|floating|citus]...`
 
 mod balancers;
 mod busy;
@@ -39,7 +39,7 @@ const CONTENDERS: [Contender; 3] = [
     Contender { name: "hathi-etcd", agent: Agent::Hathi, store: Store::Etcd { members: 1 } },
     Contender { name: "patroni-etcd", agent: Agent::Patroni, store: Store::Etcd { members: 1 } },
 ];
-/// Another build of hathi on the same stores, for the parts `idle`, `failover`, `switchover`, `upgrade`, `fast…`, `busy…`, `floating` and `citus`.
+/// Another build of hathi on the same stores, for the parts `idle`, `failover`, `switchover`, `upgrade`, `fast…`, `busy…`, `stops…`, `floating` and `citus`.
 const BASELINES: [Contender; 2] = [
     Contender { name: "baseline-raft", ..CONTENDERS[0] },
     Contender { name: "baseline-etcd", ..CONTENDERS[1] },
@@ -108,6 +108,7 @@ async fn main() {
         balancers::compare(rounds).await;
     }
     fast_failover::compare(rounds, &builds, wanted);
+    busy::stops::compare(rounds, &builds, wanted);
     if wanted("lease") {
         lease::costs(rounds).await;
     }

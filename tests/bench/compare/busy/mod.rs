@@ -27,6 +27,7 @@
 
 mod deaths;
 pub mod floating;
+pub mod stops;
 mod switchovers;
 mod testbed;
 mod warmth;
@@ -139,6 +140,17 @@ impl Column<'_> {
     }
 }
 
+/// Returns the temporary directory, and ends the program if that is in memory.
+fn require_disk() -> std::path::PathBuf {
+    let place = std::env::temp_dir();
+    let file_system = rustix::fs::statfs(&place).expect("the temporary directory").f_type;
+    if IN_MEMORY.contains(&file_system) {
+        eprintln!("{} is in memory; set TMPDIR to a directory on a disk", place.display());
+        std::process::exit(2);
+    }
+    place
+}
+
 /// Measures the wanted rows, and prints their medians and ratios.
 pub fn compare(rounds: usize, builds: &[(Contender, String)], is_wanted: impl Fn(&str) -> bool) {
     let rows: Vec<Row> =
@@ -146,12 +158,7 @@ pub fn compare(rounds: usize, builds: &[(Contender, String)], is_wanted: impl Fn
     if rows.is_empty() {
         return;
     }
-    let place = std::env::temp_dir();
-    let file_system = rustix::fs::statfs(&place).expect("the temporary directory").f_type;
-    if IN_MEMORY.contains(&file_system) {
-        eprintln!("busy: {} is in memory; set TMPDIR to a directory on a disk", place.display());
-        std::process::exit(2);
-    }
+    let place = require_disk();
     let mut table = Table::new(rounds);
     let mut totals = Vec::new();
     for &(who, ref program) in builds {

@@ -14,7 +14,6 @@ use hathi_test_support::{
 use serde_json::json;
 use std::collections::HashSet;
 use std::path::Path;
-use std::process::Stdio;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::process::Command;
@@ -37,6 +36,8 @@ pub enum Layout {
     /// Two members in strict mode, which archive their WAL.
     StrictPair,
     Death,
+    /// Each node has a disk of its own.
+    Disks,
     Sites,
     /// Two members, and a third machine for the store.
     Witness,
@@ -49,7 +50,7 @@ impl Layout {
     pub fn is_reused(self) -> bool {
         match self {
             Self::Switchovers | Self::Prewarm | Self::StrictPair => true,
-            Self::Death | Self::Sites | Self::Witness | Self::Floating => false,
+            Self::Death | Self::Disks | Self::Sites | Self::Witness | Self::Floating => false,
         }
     }
 }
@@ -85,6 +86,7 @@ impl Testbed {
             Layout::Switchovers
             | Layout::Prewarm
             | Layout::Death
+            | Layout::Disks
             | Layout::Sites
             | Layout::Floating => (3, json!({})),
             Layout::Witness => (2, json!({"synchronous_mode": "quorum", "fast_failover": "on"})),
@@ -106,6 +108,9 @@ impl Testbed {
         let links = links.transpose().unwrap_or_else(|why| panic!("{why}"));
 
         let mut cluster = Cluster::prepare(options).await;
+        if layout == Layout::Disks {
+            cluster.mount_disks();
+        }
         for node in 0..nodes {
             cluster.change_file(node, |file| {
                 // The tests have smaller WAL files than users.
@@ -179,13 +184,7 @@ impl Testbed {
 
     /// Returns a command for a client program of PostgreSQL that connects to this node.
     pub fn client(&self, program: &str, node: usize) -> Command {
-        let node = &self.cluster.nodes[node];
-        let mut command = Command::new(Path::new(&yaml::bin_dir()).join(program));
-        command.env("PGHOST", node.host.to_string()).env("PGPORT", node.pg_port.to_string());
-        command.env("PGUSER", sql::SUPERUSER).env("PGPASSWORD", sql::SUPERUSER_PASSWORD);
-        command.env("PGDATABASE", "postgres").kill_on_drop(true);
-        command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
-        command
+        self.cluster.nodes[node].client(program)
     }
 
     /// Creates the tables of pgbench at scale 20, unless they exist.
