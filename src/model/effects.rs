@@ -116,6 +116,9 @@ pub enum PgError {
         what: StaticStr,
         waited_ms: u64,
     },
+    /// A process of the server that has to take part does not run at all, so only the end of the server helps.
+    #[error("a process of PostgreSQL reacts to no signal")]
+    Hung,
     /// It ran and failed; `why` has the last lines of its output.
     #[error("{what} failed: {why}")]
     Failed {

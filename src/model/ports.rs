@@ -242,7 +242,7 @@ pub trait Postgres: Send + Sync {
     /// server that runs already.
     async fn observe(&self, by: Deadline) -> Observation;
 
-    /// Reads the positions of the server. Only the heartbeats call this and the next three.
+    /// Reads the positions of the server. Only the heartbeats call this and the next four.
     async fn sample_wal(&self, _by: Deadline) -> WalSample {
         WalSample::Unknown
     }
@@ -256,6 +256,9 @@ pub trait Postgres: Send + Sync {
     async fn can_write(&self, _by: Deadline) -> bool {
         false
     }
+
+    /// Lets a standby that has lost its stream from this member connect now, and not after its pause. Returns at once.
+    fn reconnect(&self, _upstream: &MemberName) {}
 
     /// Ends all sessions of clients and admits no new one, or admits them again. Standbys may connect. Returns at once.
     fn lock_out_clients(&self, _yes: bool) {}

@@ -149,6 +149,7 @@ async fn decide_in(
             let decision = leader::run_as_leader(cycle).await;
             restart::start_if_due(cycle, decision).await
         }
+        (Election | Follower, false) if remedies::is_hung(cycle) => remedies::kill_standby(cycle),
         (Election, false) => election::run_election(cycle).await,
         (LockLost, false) => leader::on_lock_lost(cycle, holder),
         (Follower, false) => {

@@ -12,9 +12,11 @@ use crate::cycle::{follower, leader};
 use crate::decision::{Action, Decision};
 use crate::loop_state::RunningTask;
 use crate::loop_state::rewind::RewindState;
+use crate::task::stop::immediate_stop;
 use crate::upstream::choose_upstream;
 use hathi_dcs::{Member, MemberName, Role, State};
 use hathi_model::decision::Lock;
+use hathi_model::effects::StopRequest;
 use hathi_model::fast_failover::stall_limit_ms;
 use hathi_model::observation::ServerStatus;
 use hathi_model::rule::Rule;
@@ -25,6 +27,8 @@ use hathi_model::upstream::Upstream;
 const STALL_MS: u64 = 12_000;
 /// Time between two looks at such a standby.
 const POLL_MS: u64 = 1_000;
+/// Time that the processes of a standby get to end by themselves.
+const KILL_AFTER_MS: u64 = 300;
 /// Time from the report of the problem to a new copy. A delta copy or a second round of pg_rewind comes before.
 const COPY_AFTER_MS: u64 = 45_000;
 
@@ -73,13 +77,36 @@ pub async fn reconnect_or_restart(
         return Some(follower::stop_streaming(cycle, (Rule::NotStreaming, "no WAL"), line).await);
     }
     state.remedies.on_restart_for(&upstream.name);
-    if is_archive_hung {
-        cycle.add_warning(Rule::HungArchive, "the replay waits for restore_command in vain");
-        cycle.ports.postgres.skip_archive();
-    }
     cycle.add_reason(Rule::NotStreaming, why);
+    if !is_archive_hung {
+        return Some(kill_standby(cycle));
+    }
+    cycle.add_warning(Rule::HungArchive, "the replay waits for restore_command in vain");
+    cycle.ports.postgres.skip_archive();
     let task = Task::Follow { upstream: Some(upstream.clone()), restart: true };
     Some(Decision::task(format!("restarting to stream from {}", upstream.name), task))
+}
+
+/// Ends a standby by signals that need no help from it. What follows is the same as after a crash.
+pub fn kill_standby(cycle: &mut Cycle<'_>) -> Decision {
+    let immediate_at = Some(cycle.now().plus(KILL_AFTER_MS));
+    // The signals are sent whether or not the stream is read. The end of the server starts a cycle.
+    drop(cycle.ports.postgres.stop(StopRequest {
+        prepared: true,
+        immediate_at,
+        ..immediate_stop()
+    }));
+    cycle.add_warning(Rule::Hung, "this standby makes no progress");
+    Decision::line("stopping PostgreSQL, which hangs, to start it again")
+}
+
+/// True for a standby that has answered no session for too long. An election may need its vote, and does not wait for a ttl.
+pub fn is_hung(cycle: &Cycle<'_>) -> bool {
+    let in_election =
+        stall_limit_ms(&cycle.settings, &cycle.view).filter(|_| cycle.view.is_unlocked());
+    cycle.pg.hang.silent_ms >= in_election.unwrap_or(cycle.settings.timing.ttl_ms())
+        && cycle.pg.state != State::Stopping
+        && !cycle.pg.may_become_primary()
 }
 
 /// True if a copy may replace data that are an earlier state of the leader's.

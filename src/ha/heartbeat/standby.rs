@@ -188,6 +188,10 @@ async fn run_round(
     }
     // A primary without an address cannot be watched.
     let answer = answer.map_or(Some(Heartbeat::default()), |(_, answer)| answer);
+    // After a recovery in place, commits wait for this standby. A new connection is cheaper than a failover too.
+    if answer.as_ref().is_some_and(|it| it.gives_way != has_missed) && !is_detached {
+        ports.postgres.reconnect(&primary.name);
+    }
     let counts = match &answer {
         Some(heartbeat) if !heartbeat.gives_way => None,
         None if !is_machine_alive => Some(true),

@@ -8,12 +8,14 @@
 //! A standby shows its detachment only between cycles, so it has ceased to show it before its next read of the DCS.
 
 use crate::context::{Cycle, PROBE_LIMIT_MS};
+use crate::cycle::remedies;
 use crate::decision::Decision;
 use crate::peers;
 use crate::rules::sync::{active_record, is_same_name};
 use futures::stream::{BoxStream, StreamExt};
 use hathi_dcs::{MemberName, Millis, Stored, SyncState};
 use hathi_model::cluster_settings::ClusterSettings;
+use hathi_model::effects::PgError;
 use hathi_model::fast_failover::{STEP_DOWN_ROUNDS, longest_round_trip_ms, round_length_ms};
 use hathi_model::heartbeat::{Detachment, Heartbeat};
 use hathi_model::observation::{ServerStatus, WalEnd};
@@ -82,7 +84,7 @@ pub async fn detach(cycle: &mut Cycle<'_>) -> Option<Decision> {
     cycle.observe_again().await;
     if let Err(error) = detached {
         cycle.add_failure(Rule::Detachment, format!("not detached from {primary}: {error}"));
-        return None;
+        return (error == PgError::Hung).then(|| remedies::kill_standby(cycle));
     }
     let ServerStatus::Standby(standby) = &cycle.pg.server else { return None };
     let (timeline, lsn, now) = (Some(standby.timeline), standby.lsn(), cycle.now());

@@ -3,11 +3,12 @@
 use crate::loop_state::LoopState;
 use crate::loop_state::rewind::RewindState;
 use crate::tests::effect::*;
-use crate::tests::harness::{Scenario, TestWorld, down, running_task, standby};
+use crate::tests::harness::{CycleOutcome, Scenario, TestWorld, down, running_task, standby};
 use crate::tests::synchronous::recorded;
 use hathi_dcs::{Lsn, Role, State, Timeline};
 use hathi_model::effects::PgError;
 use hathi_model::observation::{ServerStatus, StandbyStatus, UnfinishedRewind};
+use hathi_model::rule::Rule;
 use hathi_model::settings::{FastFailoverMode, RemotePrimary, SynchronousMode};
 use hathi_model::task::{Task, TaskKind};
 
@@ -24,6 +25,24 @@ fn without_stream(replayed: u64) -> ServerStatus {
 fn running(scene: Scenario, kind: TaskKind) -> Scenario {
     let since = scene.now();
     scene.remember(|state| state.task = Some(running_task("a task", kind, since)))
+}
+
+fn is_restart(came: &CycleOutcome) -> bool {
+    came.fired(Rule::Hung) || matches!(came.task, Some(Task::Follow { restart: true, .. }))
+}
+
+#[test]
+fn a_standby_that_answers_nothing_is_ended() {
+    for (has_leader, silent_ms, ends) in
+        [(true, 29_000, false), (true, 30_000, true), (false, 2_900, false), (false, 3_000, true)]
+    {
+        let mut scene = Scenario::replica().set(with_fast_failover).set(|script| {
+            script.pg.server = ServerStatus::Unresponsive("no answer".into());
+            script.pg.hang.silent_ms = silent_ms;
+            script.view.leader.take_if(|_| !has_leader);
+        });
+        assert_eq!(is_restart(&scene.cycle()), ends, "{has_leader} {silent_ms}");
+    }
 }
 
 #[test]
@@ -81,7 +100,7 @@ fn a_standby_that_neither_streams_nor_replays_is_restarted_once() {
                 script.pg.server = without_stream(1000);
                 change(script, second);
             });
-            if matches!(scene.cycle().task, Some(Task::Follow { restart: true, .. })) {
+            if is_restart(&scene.cycle()) {
                 seconds.push(second);
             }
         }
@@ -119,8 +138,8 @@ fn a_stream_that_brings_no_wal_is_renewed_and_then_the_server() {
                 }
             });
             let came = scene.cycle();
-            if came.task.is_some() || came.line.starts_with("connecting to") {
-                seen.push((second, came.task.is_some()));
+            if is_restart(&came) || came.line.starts_with("connecting to") {
+                seen.push((second, is_restart(&came)));
             }
         }
         seen

@@ -42,6 +42,8 @@ const SHORT_CHECKPOINT_MS: u64 = 1_000;
 /// Time in milliseconds after which an immediate stop kills the server. The postmaster itself kills its children after
 /// five seconds, so it does not work by then.
 const KILL_DELAY_MS: u64 = 7_000;
+/// Time in milliseconds in which a process that runs has left an immediate stop.
+const QUIT_MS: u64 = 200;
 /// Time in milliseconds after which a killed postmaster that still exists is reported.
 const KILLED_REPORT_MS: u64 = 2_000;
 /// Time for which the WAL senders outlive the rest of a killed server.
@@ -158,7 +160,7 @@ impl Stopper {
                 Some(how.immediate_at.map_or(latest, |at| at.min(latest)))
             }
         };
-        let mut report_kill_at = None;
+        let (mut report_kill_at, mut children_due) = (None, Some(boottime().plus(QUIT_MS)));
         let mut tick = POLL_INTERVAL;
         let exit = wait_for_exit(&postmaster);
         tokio::pin!(exit);
@@ -187,8 +189,14 @@ impl Stopper {
                     return StopProgress::Failed(why);
                 }
             }
-            // A postmaster that is stopped by a signal acts on no other one but SIGKILL.
-            if kill_at.take_if(|at| now >= *at || postmaster.is_frozen()).is_some() {
+            // A process that is stopped by a signal acts on no other one but SIGKILL.
+            let mut is_frozen = || {
+                let is_stopped = |id: &ProcessId| id.alive().is_some_and(|it| it.state == 'T');
+                postmaster.is_frozen()
+                    || children_due.take_if(|at| now >= *at).is_some()
+                        && hathi_process::children(postmaster.id.pid).iter().any(is_stopped)
+            };
+            if kill_at.take_if(|at| now >= *at || is_frozen()).is_some() {
                 tracing::warn!("the immediate stop takes too long; killing");
                 kill_tree(&postmaster).await;
                 report_kill_at = Some(now.plus(KILLED_REPORT_MS));

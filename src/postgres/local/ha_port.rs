@@ -40,6 +40,11 @@ impl Postgres for LocalPostgres {
         self.data_dir.can_write(by).await
     }
 
+    fn reconnect(&self, upstream: &hathi_dcs::MemberName) {
+        let (follower, upstream) = (self.follower.clone(), upstream.clone());
+        hathi_tasks::spawn(async move { follower.reconnect_to(&upstream).await });
+    }
+
     fn lock_out_clients(&self, yes: bool) {
         self.config_files.lock_out_clients(yes);
     }

@@ -11,6 +11,7 @@ use hathi_test_support::wait::PATIENCE;
 use hathi_test_support::{Network, sql};
 use rustix::process::Signal;
 use serde_json::{Value, json};
+use std::future::ready;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -44,6 +45,23 @@ fn a_server_that_hangs_is_replaced() {
             }
         })
         .await;
+    });
+}
+
+/// PostgreSQL alone would let the standbys sleep for an hour. A failover is right too, if the recovery is slow.
+#[test]
+fn commits_come_back_after_the_crash_of_a_backend() {
+    on_machines(3, |network| async move {
+        let parameters = json!({"parameters": {"wal_retrieve_retry_interval": "1h"}});
+        let test = start(network, json!({"postgresql": parameters})).await;
+        let session = sql::connect(test.cluster.nodes[test.primary].pg(), PATIENCE).await;
+        let session = session.expect("a session");
+        let row = session.client.query_one("SELECT pg_backend_pid()", &[]).await.expect("a row");
+        signal_pid(row.get::<_, i32>(0).cast_unsigned(), Signal::KILL);
+        let is_closed = || ready(session.client.is_closed().then_some(()).ok_or("open".to_owned()));
+        test.cluster.wait("the end of the session", is_closed).await;
+        let primary = test.writes(Instant::now()).await;
+        end_under(test, primary).await;
     });
 }
 
@@ -112,6 +130,25 @@ fn a_standby_that_confirms_nothing_is_given_up() {
         signal_pid(receiver, Signal::CONT);
         let primary = test.primary;
         end_under(test, primary).await;
+    });
+}
+
+/// The election needs the detachment of both standbys, and each has a process that cannot take part in it.
+#[test]
+fn standbys_that_hang_do_not_hold_up_an_election() {
+    on_machines(3, |network| async move {
+        let mut test = start(network, json!({})).await;
+        let lease_end = lease_end(&test).await;
+        for (standby, process) in standbys(&test).into_iter().zip(["startup", "walreceiver"]) {
+            let find = format!("SELECT pid FROM pg_stat_activity WHERE backend_type = '{process}'");
+            let pid = sql::value(test.cluster.nodes[standby].pg(), &find).await.expect(process);
+            signal_pid(pid.parse().expect("a process"), Signal::STOP);
+        }
+        let old = test.primary;
+        test.cluster.power_off(old);
+        let new = replaced_before(&test, lease_end).await;
+        test.cluster.power_on(old);
+        end_under(test, new).await;
     });
 }
 

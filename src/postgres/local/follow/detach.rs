@@ -18,6 +18,8 @@ use std::time::Duration;
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Time in milliseconds after which a login or a query is taken to wait for a lock of the dead primary.
 const QUERY_LIMIT_MS: u64 = 500;
+/// Time in which a sleeping process must have handled a signal.
+const WAKE_LIMIT: Duration = Duration::from_millis(600);
 /// Number of times that the startup process has to answer a signal, where no query can tell what it does.
 const QUIET_ROUNDS: u32 = 3;
 
@@ -64,11 +66,33 @@ impl Follower {
         };
         tokio::select! {
             result = end_receiver => result?,
+            () = self.wait_for_hang(startup) => return Err(PgError::Hung),
             never = self.supervisor.end_replay_conflicts("the end of the stream") => match never {},
         }
         self.supervisor.spawn_end_of_conflicts("the failover");
         self.monitor.expire_row();
         Ok(())
+    }
+
+    /// Returns when the startup process or the receiver has not woken up for a signal. One that computes, or waits for the
+    /// disk, is only slow.
+    async fn wait_for_hang(&self, startup: ProcessId) {
+        let sleeps = |id: ProcessId| {
+            id.alive().filter(|stat| !matches!(stat.state, 'R' | 'D'))?;
+            hathi_process::sleep_count(id.pid)
+        };
+        loop {
+            // The usual detachment is over before this costs anything.
+            tokio::time::sleep(WAKE_LIMIT / 4).await;
+            let processes = [Some(startup), self.supervisor.wal_receiver().await];
+            let before = processes.map(|it| it.and_then(sleeps));
+            processes.iter().flatten().for_each(|it| hathi_process::kill(*it, Signal::HUP));
+            tokio::time::sleep(WAKE_LIMIT).await;
+            let after = processes.map(|it| it.and_then(sleeps));
+            if before.iter().zip(after).any(|(before, after)| after.is_some() && *before == after) {
+                return;
+            }
+        }
     }
 
     /// Ends receivers until queries show that the startup process has read the configuration. `None`: a query had no answer.

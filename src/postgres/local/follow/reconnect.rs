@@ -15,7 +15,7 @@ const QUERY_LIMIT_MS: u64 = 1_000;
 
 impl Follower {
     /// Ends the sleep of a standby that should stream from `member`, and does not. Call it when that member's record has
-    /// changed. If anything fails, PostgreSQL tries again in its own time.
+    /// changed, or its stall has ended. If anything fails, PostgreSQL tries again in its own time.
     pub async fn reconnect_to(&self, member: &MemberName) {
         let may_follow = match self.config_files.recovery() {
             Some(RecoverySettings::Standby(upstream)) => {
