@@ -87,6 +87,8 @@ struct SharedState {
     is_lock_free: bool,
     /// The agent itself stops the commits, so that is no stall.
     is_stop_planned: bool,
+    /// The lease of this leader has ended or is about to, so its server stops whatever becomes of the lock.
+    is_lease_over: bool,
     /// The last answer of the primary said that the ping of this standby does not count.
     is_ping_refused: bool,
     /// Some answer of a primary said that it needs no failsafe promise.
@@ -126,7 +128,7 @@ impl Heartbeats {
             detachment: state.detachment.clone(),
             silent_primary: state.silent_primary.clone(),
             refuses_ping: false,
-            gives_way,
+            gives_way: gives_way || state.is_lease_over,
         }
     }
 
@@ -275,6 +277,7 @@ pub async fn run(ports: Ports, heartbeats: Arc<Heartbeats>, events: Events) {
             let standbys = primary::watch_standbys(&ports, &heartbeats, &events, &leader);
             select(pin!(commit_watch::run(&ports, &heartbeats, &events)), pin!(standbys)).await;
             commit_watch::reset(&heartbeats);
+            heartbeats.state.lock().is_lease_over = false;
         } else {
             standby::watch_primary(&ports, &heartbeats, &events, &leader).await;
         }

@@ -5,11 +5,12 @@
 use crate::events::Events;
 use crate::heartbeat::{Heartbeats, ROUNDS, round_ms, standby_watch};
 use crate::lease::Lease;
+use crate::rules::fencing::DemotionMargins;
 use crate::rules::sync::is_same_name;
 use crate::task::stop::{immediate_stop, stop_or_report};
 use futures::FutureExt;
 use futures::future::{Fuse, FusedFuture};
-use hathi_dcs::{DcsError, Deadline, MemberName, Role};
+use hathi_dcs::{DcsError, Deadline, MemberName, Millis, Role};
 use hathi_model::effects::StopRequest;
 use hathi_model::event::Event;
 use hathi_model::fast_failover::{STEP_DOWN_ROUNDS, check_watched};
@@ -37,6 +38,7 @@ pub async fn watch_standbys(
     while let Some(view) = heartbeats.view_led_by(me) {
         let (settings, round_ms, now) =
             (ports.configuration.settings(), round_ms(ports, heartbeats), ports.clock.now());
+        heartbeats.state.lock().is_lease_over = is_lease_over(lease, &settings, now);
         // The standbys of a cluster that is not armed send no pings, and revoke nothing.
         if check_watched(&view).is_err() {
             armed_at = now;
@@ -124,6 +126,15 @@ pub async fn watch_standbys(
     }
     isolation.rounds = 0;
     isolation.note_round(ports, false, false);
+}
+
+/// True once the server has to stop for want of a renewal. The lock outlives the lease, and the standbys need not wait
+/// for that. A lock that was released needs no revocation.
+fn is_lease_over(lease: &Lease, settings: &HaSettings, now: Millis) -> bool {
+    let stop_by = now.plus(DemotionMargins::of(settings.timing).demote);
+    lease.until(stop_by).is_none()
+        && !lease.is_released()
+        && !is_mutated(Mutation::LockOutlivesLease)
 }
 
 /// Defeats the revocations that are under way, unless this primary gives way.

@@ -170,6 +170,8 @@ pub enum Mutation {
     RevokesUntried,
     /// A standby replaces a primary whose WAL still arrives.
     IgnoresArrivingWal,
+    /// A leader that stops for the end of its lease lets the standbys wait until its lock expires.
+    LockOutlivesLease,
     /// A primary that hears nothing serves its clients until it stops.
     IsolatedPrimaryServes,
     /// A primary that hears nothing goes on until its lease ends.
