@@ -225,7 +225,8 @@ pub async fn enforce_primary(cycle: &mut Cycle<'_>) -> Decision {
             let why = why.clone();
             // That alone is no reason for a demotion. `hang` has the limit.
             cycle.add_reason(Rule::Unresponsive, format!("PostgreSQL does not answer: {why}"));
-            Decision::line(format!("postgres communication error; I am ({me}), the leader"))
+            let line = format!("postgres communication error; I am ({me}), the leader");
+            slow_promotion::on_silent_standby(cycle).await.unwrap_or_else(|| Decision::line(line))
         }
         ServerStatus::Down | ServerStatus::Starting => {
             Decision::line(format!("I am ({me}), the leader, and PostgreSQL is starting"))

@@ -7,21 +7,64 @@ use crate::rules::backlog;
 use crate::rules::timeline_history::BY_OPERATOR;
 use crate::switchover::on_leader;
 use hathi_dcs::Role;
+use hathi_model::decision::Lock;
 use hathi_model::fast_failover::stall_limit_ms;
+use hathi_model::ha_settings::HaSettings;
 use hathi_model::observation::ServerStatus;
 use hathi_model::rule::Rule;
 use hathi_model::task::{Task, TaskKind};
+use hathi_model::testing::mutation::{Mutation, is_mutated};
+use std::sync::Arc;
 
 /// The time that a promotion gets with a `primary_start_timeout` of 0, which only forbids a start in place, in
 /// milliseconds.
 const DEFAULT_LIMIT_MS: u64 = 300_000;
 /// Time between two looks at the replay during a promotion with a short limit, in milliseconds.
 const POLL_MS: u64 = 250;
+/// A DCS that has needed more than this part of the limit to give the lock is slow for every member.
+const SLOW_DCS_DIVISOR: u64 = 5;
 
 /// Returns the limit of fast failover, unless the user has written one.
 fn short_limit_ms(cycle: &Cycle<'_>) -> Option<u64> {
     let applies = !cycle.settings.has_start_timeout && !cycle.settings.pause;
     stall_limit_ms(&cycle.settings, &cycle.view).filter(|_| applies)
+}
+
+/// Returns the settings for the first steps of a standby that has won an automatic election, if another member could
+/// do better. No request to the DCS outlasts the limit then, so that the next cycle can give way in time. `race_ms`:
+/// how long the request for the lock took.
+pub fn settings_for_first_steps(cycle: &Cycle<'_>, race_ms: u64) -> Option<Arc<HaSettings>> {
+    let may_give_way = !cycle.pg.may_become_primary()
+        && !cycle.is_standby_cluster()
+        && !cycle.loop_state.progress.has_abandoned_promotion
+        && cycle.view.pending_failover().is_none()
+        && !is_mutated(Mutation::WinnerWaitsForDcs);
+    let limit_ms =
+        short_limit_ms(cycle).filter(|ms| may_give_way && race_ms < ms / SLOW_DCS_DIVISOR)?;
+    let mut settings = HaSettings::clone(&cycle.settings);
+    let limit = u32::try_from(limit_ms.div_ceil(1000)).ok()?;
+    settings.timing.retry_timeout = settings.timing.retry_timeout.min(limit);
+    Some(Arc::new(settings))
+}
+
+/// Releases the lock of a winner that cannot read the DCS. Its cycles would decide nothing, while the keeper renews the
+/// lock for good. It has begun no promotion, so the election is only repeated.
+pub async fn release_unread_lock(cycle: &mut Cycle<'_>) -> Decision {
+    let by = cycle.begin_write();
+    // If this fails, the lock expires: the lease is given up already.
+    let _ = cycle.lease.release(cycle.ports, None, by).await;
+    cycle.lock = Lock::Unseen { until: None };
+    Decision::line("released leader key: the DCS cannot be read now").again_at(cycle.now())
+}
+
+/// Decides for a winner whose standby does not answer. That is a promotion without progress like any other.
+pub async fn on_silent_standby(cycle: &mut Cycle<'_>) -> Option<Decision> {
+    short_limit_ms(cycle).filter(|_| !cycle.pg.is_primary)?;
+    if is_overdue(cycle).await {
+        return Some(give_way(cycle));
+    }
+    cycle.wake_at(cycle.now().plus(POLL_MS));
+    None
 }
 
 /// True if the promotion has made no progress for its limit. Otherwise a cycle follows when it would have.
@@ -96,8 +139,12 @@ pub async fn remedy(cycle: &mut Cycle<'_>) -> Option<Decision> {
             Decision::line("looking again: the promotion has ended").again_at(cycle.now()),
         );
     }
+    Some(give_way(cycle))
+}
+
+fn give_way(cycle: &mut Cycle<'_>) -> Decision {
     let why = "my promotion makes no progress, and another member can take over";
     cycle.add_reason(Rule::PromotionTimedOut, why);
     let line = "demoting self because the promotion takes too long";
-    Some(Decision::demote(line, DemotionCause::PromotionTimedOut))
+    Decision::demote(line, DemotionCause::PromotionTimedOut)
 }

@@ -172,6 +172,8 @@ pub enum Mutation {
     IgnoresArrivingWal,
     /// A leader that stops for the end of its lease lets the standbys wait until its lock expires.
     LockOutlivesLease,
+    /// A winner keeps the lock, however long the DCS does not answer it.
+    WinnerWaitsForDcs,
     /// A primary that hears nothing serves its clients until it stops.
     IsolatedPrimaryServes,
     /// A primary that hears nothing goes on until its lease ends.

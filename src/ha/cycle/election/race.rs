@@ -3,7 +3,7 @@
 use super::on_refusal;
 use crate::context::Cycle;
 use crate::cycle::leader::{detect_missing_promotion_checkpoint, enforce_primary};
-use crate::cycle::standby_cluster;
+use crate::cycle::{slow_promotion, standby_cluster};
 use crate::decision::{Decision, DemotionCause};
 use crate::freshness;
 use crate::rules::election_refusal::ElectionRefusal;
@@ -64,13 +64,21 @@ pub async fn acquire_lock(cycle: &mut Cycle<'_>) -> Decision {
     let read_at = cycle.observed_at.dcs_requested;
     let unlocked_at = cycle.loop_state.switchover.unlocked_at.map_or(read_at, |at| at.min(read_at));
     let takeover_start = (cycle.view.status.optime, unlocked_at);
+    let asked_at = cycle.now();
     match cycle.lease.acquire(cycle.ports, by).await {
         Ok(()) => {
             let is_standby = cycle.is_standby_cluster();
             cycle.loop_state.switchover.on_lock_acquired((!is_standby).then_some(takeover_start));
             cycle.loop_state.leader.election_cause =
                 (!is_standby && !cycle.pg.is_primary).then(|| cause.to_owned());
-            on_lock_acquired(cycle).await
+            let hasty =
+                slow_promotion::settings_for_first_steps(cycle, cycle.now().since(asked_at));
+            let usual = hasty.map(|it| std::mem::replace(&mut cycle.settings, it));
+            let decision = on_lock_acquired(cycle, usual.is_some()).await;
+            if let Some(usual) = usual {
+                cycle.settings = usual;
+            }
+            decision
         }
         Err(_) if is_mutated(Mutation::PromoteWithoutLock) => {
             Decision::task("promoted without lock", Task::Promote)
@@ -92,7 +100,7 @@ pub async fn acquire_lock(cycle: &mut Cycle<'_>) -> Decision {
 }
 
 /// Clears the request that led to this election, and makes PostgreSQL the primary.
-async fn on_lock_acquired(cycle: &mut Cycle<'_>) -> Decision {
+async fn on_lock_acquired(cycle: &mut Cycle<'_>, may_give_way: bool) -> Decision {
     cycle.add_reason(Rule::Race, "acquired the leader key");
     // In a standby cluster `/sync` bound no member; before a promotion it has to.
     let record = cycle.view.sync.as_ref().filter(|_| !cycle.is_standby_cluster());
@@ -109,6 +117,9 @@ async fn on_lock_acquired(cycle: &mut Cycle<'_>) -> Decision {
         let clearing = clear_request(cycle);
         futures::join!(cycle.reload_view(), clearing).0
     };
+    if !is_read && may_give_way {
+        return slow_promotion::release_unread_lock(cycle).await;
+    }
     if !is_read {
         let at = cycle.now();
         return Decision::line("acquired the leader lock, and the DCS cannot be read now")
