@@ -217,7 +217,7 @@ impl World {
             return self.spawned.push((process, loops.boxed()));
         }
         self.start_upgrade_service(&agent_ports);
-        let ports = agent_ports.ports_with(watchdog);
+        let ports = crate::breakable_ports::wrap(&agent_ports, agent_ports.ports_with(watchdog));
         let keeper = hathi_ha::run_keeper(ports.clone(), lease.clone(), events.clone());
         let (world, part) = (self.shared(), Part::Keeper);
         let keeper = StalledPart { world, process, part, work: keeper.boxed() };

@@ -21,6 +21,8 @@ mod accidents;
 mod agent;
 mod asynchronous_commits;
 mod branches;
+mod breakable_ports;
+mod broken_calls;
 mod clocks;
 mod consumer;
 mod copies;

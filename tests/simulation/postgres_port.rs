@@ -118,7 +118,7 @@ impl AgentPorts {
         self.observation(false)
     }
 
-    fn observation(&self, silent: bool) -> Observation {
+    pub fn observation(&self, silent: bool) -> Observation {
         let mut world = self.world();
         let node = self.process.node;
         world.observe_half_copy(node);

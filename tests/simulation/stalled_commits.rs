@@ -9,7 +9,7 @@ use hathi_model::testing::mutation::{Mutation, set_mutation};
 
 const SEEDS: u64 = 12;
 /// The model promotes in up to 400 ms and detaches in up to 200, and a real standby is quicker.
-const BOUND: u64 = 5 * SECOND;
+pub const BOUND: u64 = 5 * SECOND;
 
 impl World {
     pub fn wal_sample(&self, node: usize) -> WalSample {
@@ -72,6 +72,30 @@ struct Outcome {
     is_revoked: bool,
 }
 
+/// Runs for so long, and returns the longest time without a commit, or the invariant that broke. Only the time counts
+/// in which the cluster `could_commit`.
+pub fn longest_wait(
+    run: &mut Run,
+    us: u64,
+    could_commit: fn(&World) -> bool,
+) -> Result<u64, String> {
+    const STEP: u64 = 50 * MS;
+    let (mut commits, mut wait, mut longest) = (0, 0, 0);
+    for at in (0..us / STEP).map(|step| run.began + step * STEP) {
+        run.executor.run_until(at);
+        let world = run.executor.world.lock().unwrap();
+        if let Some((rule, what)) = &world.failed {
+            return Err(format!("{rule}: {what}"));
+        }
+        wait += if could_commit(&world) { STEP } else { 0 };
+        longest = longest.max(wait);
+        if std::mem::replace(&mut commits, world.watched.commits) < commits {
+            wait = 0;
+        }
+    }
+    Ok(longest)
+}
+
 /// Lets the fault strike the primary of three strict members for so long, or its voter.
 fn play(seed: u64, fault: Fault, strikes_voter: bool, lasts: u64) -> Outcome {
     let mode = if seed.is_multiple_of(2) { Quorum } else { Priority };
@@ -81,16 +105,8 @@ fn play(seed: u64, fault: Fault, strikes_voter: bool, lasts: u64) -> Outcome {
         fault(world, node, true);
         world.lasts(lasts, move |world| fault(world, node, false));
     });
-    let (mut commits, mut last, mut gap) = (0, run.began, 0);
-    for at in (0..300).map(|step| run.began + step * 50 * MS) {
-        run.executor.run_until(at);
-        let world = run.executor.world.lock().unwrap();
-        assert_eq!(world.failed, None, "seed {seed}");
-        gap = gap.max(at - last);
-        if std::mem::replace(&mut commits, world.watched.commits) < commits {
-            last = at;
-        }
-    }
+    let gap = longest_wait(&mut run, 15 * SECOND, |_| true);
+    let gap = gap.unwrap_or_else(|violation| panic!("seed {seed}: {violation}"));
     let is_revoked = run.executor.world.lock().unwrap().fast_failover.revoked.is_some();
     Outcome { gap, is_revoked }
 }

@@ -45,6 +45,12 @@ pub fn plan(world: &mut World, seed: u64) {
 }
 
 impl World {
+    pub fn stall_loop(&mut self, node: usize, us: u64) {
+        if let Some(agent) = self.nodes[node].agent.as_mut() {
+            (agent.stalls.cycles, agent.unfrozen_at) = (self.now_us + us, self.now_us + us);
+        }
+    }
+
     fn stall_some(&mut self, random: &mut Random) {
         let leader = self.store.leader.as_ref().and_then(|held| self.node_of(&held.name));
         let node = match leader {

@@ -194,6 +194,7 @@ pub struct World {
     pub routers: crate::routers::RouterModel,
     pub fast_failover: crate::fast_failover::FastFailoverModel,
     pub single_faults: crate::single_faults::SingleFaults,
+    pub calls: crate::breakable_ports::Calls,
     /// The options every node starts with.
     pub base: HaSettings,
     pub failed: Option<(String, String)>,
@@ -242,6 +243,7 @@ impl World {
                 routers: Default::default(),
                 fast_failover: Default::default(),
                 single_faults: Default::default(),
+                calls: Default::default(),
                 base: crate::agent::base_settings(),
                 failed: None,
                 tracing: false,
