@@ -242,7 +242,7 @@ pub trait Postgres: Send + Sync {
     /// server that runs already.
     async fn observe(&self, by: Deadline) -> Observation;
 
-    /// Reads the positions of the server. Only the heartbeats call this and the next four.
+    /// Reads the positions of the server. Only the heartbeats call this and the next five.
     async fn sample_wal(&self, _by: Deadline) -> WalSample {
         WalSample::Unknown
     }
@@ -254,6 +254,11 @@ pub trait Postgres: Send + Sync {
 
     /// True if a small write to the data directory has reached the disk by `by`.
     async fn can_write(&self, _by: Deadline) -> bool {
+        false
+    }
+
+    /// Asks a primary for the smallest commit. True if its WAL is due: the primary has made it, or has not refused by `by`.
+    async fn request_commit(&self, _primary: &Upstream, _by: Deadline) -> bool {
         false
     }
 

@@ -158,6 +158,7 @@ port! {
         sample_wal() -> WalSample = WalSample::Unknown;
         find_wal_wait() -> Option<StallCause> = None;
         can_write() -> bool = false;
+        request_commit(primary: &Upstream) -> bool = false;
         control() -> Option<ControlData> = None;
         follow_change(to: Option<&Upstream>) -> FollowChange = FollowChange::Nothing;
         follow_by_reload(to: Option<&Upstream>) -> Pg = pg();
@@ -200,6 +201,7 @@ port! {
     }
     instant {
         lock_out_clients(yes: bool);
+        reconnect(upstream: &MemberName);
         set_role(role: Role);
         set_target_timeline(timeline: Option<Timeline>);
         note_kept_data(data: Option<&DivergedData>);

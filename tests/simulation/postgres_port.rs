@@ -296,6 +296,12 @@ impl Postgres for AgentPorts {
         self.query(by, "waits", find).await.ok().flatten()
     }
 
+    /// The model has no WAL but that of its clients, so only a primary whose disk hangs owes any.
+    async fn request_commit(&self, primary: &Upstream, _: Deadline) -> bool {
+        let world = self.world();
+        world.node_of(&primary.name).is_some_and(|node| world.nodes[node].server.wal_hangs)
+    }
+
     async fn can_write(&self, by: Deadline) -> bool {
         let hangs = {
             let world = self.world();

@@ -45,6 +45,10 @@ const CONTAINER_IS_PAUSED: Fault = |world, node, on| {
     SERVER_HANGS(world, node, on);
     if on { world.freeze_agent(node) } else { world.resume_agent(node) }
 };
+const DISK_AND_AGENT_HANG: Fault = |world, node, on| {
+    DISK_HANGS(world, node, on);
+    if on { world.freeze_agent(node) } else { world.resume_agent(node) }
+};
 const MEMBERS_ARE_CUT: Fault = |world, node, on| world.isolate(node, !on);
 /// Its recovery takes as long as the fault.
 const SERVER_CRASHES: Fault = |world, node, on| {
@@ -58,7 +62,8 @@ const ALL_DISKS_HANG: Fault =
 const QUERIES_ARE_LATE: Fault =
     |world, node, on| world.single_faults.overloaded = on.then_some(node);
 
-const STALLS: [(&str, Fault); 5] = [
+const STALLS: [(&str, Fault); 6] = [
+    ("the disk and the agent hang", DISK_AND_AGENT_HANG),
     ("the server hangs", SERVER_HANGS),
     ("the disk hangs", DISK_HANGS),
     ("replication is cut", REPLICATION_IS_CUT),

@@ -1,29 +1,36 @@
 //! What a standby knows of a primary whose machine answers, and whose commits may have stopped.
 //!
 //! A failover helps only if commits do not pass there, and would pass here. WAL that arrives disproves the first. The
-//! second is tried, so that nothing moves when all members stall together.
+//! second is tried, so that nothing moves when all members stall together. Behind a silent agent, an idle server and a
+//! stalled one look the same, so the standby gives it work.
 
 use crate::heartbeat::commit_watch::TOLERATED_ROUNDS;
 use futures::FutureExt;
-use futures::future::{BoxFuture, Shared, ready, select};
+use futures::future::{BoxFuture, Shared, join_all, ready, select};
 use futures::stream::{FuturesUnordered, StreamExt};
 use hathi_dcs::{ClusterView, Deadline, Freshness, Lsn, Member};
 use hathi_model::fast_failover::ROUNDS;
 use hathi_model::heartbeat::WalSample;
 use hathi_model::ports::Ports;
 use hathi_model::testing::mutation::{Mutation, is_mutated};
+use hathi_model::upstream::Upstream;
 use std::sync::Arc;
 
 /// Rounds that a trial must lie back. When a stall of all members ends, the primary gets that long to go on.
 const TRIED_ROUNDS: u64 = ROUNDS - 2;
+
+/// Rounds of a silent agent and no WAL after which a commit is asked for.
+const REQUEST_ROUNDS: u64 = 4;
 
 /// The evidence of the present stall.
 #[derive(Default)]
 pub struct StallEvidence {
     /// The end of this standby's WAL in the last round.
     received: Option<Lsn>,
-    /// Rounds in a row in which neither the agent nor PostgreSQL has reacted, and no WAL has arrived.
+    /// Rounds in a row in which the agent has not reacted, and no WAL has arrived.
     hung_rounds: u64,
+    /// Asks for a commit. It may outlast a round.
+    request: Option<Shared<BoxFuture<'static, bool>>>,
     /// The primary gives way, or has hung for too long. The rounds count as if it were silent.
     is_overdue: bool,
     /// Tries whether commits would pass here. It may outlast a round.
@@ -52,12 +59,14 @@ impl StallEvidence {
             let by = Deadline(now.plus(ROUNDS * end.0.since(now)));
             self.trial = Some(would_commit(ports.clone(), view.clone(), by).boxed().shared());
         }
-        let trial = async {
-            if let Some(trial) = self.trial.clone() {
-                select(trial, ports.clock.sleep_until(end.0)).await;
-            }
-        };
-        let (sample, has_server_reacted, ()) = futures::join!(
+        if self.hung_rounds == REQUEST_ROUNDS && !self.is_overdue {
+            let now = ports.clock.now();
+            let by = Deadline(now.plus((TOLERATED_ROUNDS - REQUEST_ROUNDS - 1) * end.0.since(now)));
+            self.request = Some(request_commit(ports.clone(), view.clone(), by).boxed().shared());
+        }
+        let attempts = join_all(self.trial.iter().chain(&self.request).cloned());
+        let trial = select(attempts, ports.clock.sleep_until(end.0));
+        let (sample, has_server_reacted, _) = futures::join!(
             ports.postgres.sample_wal(end),
             reacts(ports, view.leader_member(), end),
             trial
@@ -74,7 +83,8 @@ impl StallEvidence {
     /// if the round counts towards a revocation.
     pub fn note(&mut self, gives_way: bool, signs: Signs) -> bool {
         let has_wal_arrived = signs.has_wal_arrived && !is_mutated(Mutation::IgnoresArrivingWal);
-        if has_wal_arrived || signs.has_server_reacted && !gives_way {
+        let is_refused = self.request.as_ref().is_some_and(|it| it.peek() == Some(&false));
+        if has_wal_arrived || signs.has_server_reacted && is_refused && !gives_way {
             *self = Self { received: self.received, ..Self::default() };
         } else {
             self.hung_rounds += 1;
@@ -103,6 +113,13 @@ async fn reacts(ports: &Ports, member: Option<&Member>, by: Deadline) -> bool {
         Some(conn_url) => ports.peers.reacts_to_connection(conn_url, by).await,
         None => false,
     }
+}
+
+async fn request_commit(ports: Ports, view: Arc<ClusterView>, by: Deadline) -> bool {
+    let Some(Member { name, data }) = view.leader_member() else { return false };
+    let (name, conn_url) = (name.clone(), data.conn_url.clone().unwrap_or_default());
+    let primary = Upstream { name, conn_url, remote: false, alias: false, lacks_slot: false };
+    ports.postgres.request_commit(&primary, by).await
 }
 
 /// True if this member may lead, can write, and reaches the DCS, and in strict mode another standby too.

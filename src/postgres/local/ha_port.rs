@@ -21,6 +21,7 @@ use hathi_postgres_data_dir::agent_files::RECORDS_FILE;
 use hathi_postgres_data_dir::cluster_notes::{OperationsNote, write_note};
 use hathi_postgres_lifecycle::archiver::IS_FAILING_QUERY;
 use hathi_postgres_lifecycle::prewarm;
+use hathi_postgres_server::supervisor::consistency::request_wal_record;
 
 #[async_trait]
 impl Postgres for LocalPostgres {
@@ -38,6 +39,10 @@ impl Postgres for LocalPostgres {
 
     async fn can_write(&self, by: Deadline) -> bool {
         self.data_dir.can_write(by).await
+    }
+
+    async fn request_commit(&self, primary: &Upstream, by: Deadline) -> bool {
+        request_wal_record(&self.server.settings(), primary, by).await
     }
 
     fn reconnect(&self, upstream: &hathi_dcs::MemberName) {

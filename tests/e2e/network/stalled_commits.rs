@@ -83,6 +83,30 @@ fn a_postmaster_that_hangs_is_replaced_when_no_commit_passes() {
     });
 }
 
+/// Only a commit that they ask for shows the standbys whether the server behind a silent agent is idle or stalled.
+#[test]
+fn an_idle_primary_outlasts_a_stall_of_its_agent() {
+    on_machines(3, |network| async move {
+        let NetworkTest { cluster, writers, primary, .. } = start(network, json!({})).await;
+        writers.stop().await;
+        let next = "SELECT pg_snapshot_xmax(pg_current_snapshot())";
+        let commits = async || {
+            let next = sql::value(cluster.nodes[primary].pg(), next).await?;
+            next.parse::<u64>().map_err(|why| why.to_string())
+        };
+        let before = commits().await.expect("a number");
+        cluster.signal_agent(primary, Signal::STOP);
+        // Each standby asks about once a second.
+        let has_served = || async {
+            let made = commits().await? - before;
+            if made >= 12 { Ok(()) } else { Err(format!("{made} commits")) }
+        };
+        cluster.wait("the commits of the standbys", has_served).await;
+        cluster.signal_agent(primary, Signal::CONT);
+        assert_eq!(cluster.healthy().await, primary, "{}", cluster.report());
+    });
+}
+
 /// The kernel goes on accepting connections.
 #[test]
 fn a_paused_container_is_replaced() {

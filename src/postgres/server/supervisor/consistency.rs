@@ -48,19 +48,24 @@ impl Supervisor {
     }
 }
 
-/// Makes the source write one small record. Errors are ignored: if the source is in recovery or rejects
-/// the login, the standby opens with the next record that the source writes by itself.
-pub async fn request_wal_record(settings: &PostgresSettings, source: &Upstream, by: Deadline) {
-    let Some(address) = ServerAddress::from_url(&source.conn_url) else { return };
+/// Makes the source write one small record. False: it is in recovery, or has refused. A standby then opens with the next
+/// record that the source writes by itself.
+pub async fn request_wal_record(
+    settings: &PostgresSettings,
+    source: &Upstream,
+    by: Deadline,
+) -> bool {
+    let Some(address) = ServerAddress::from_url(&source.conn_url) else { return false };
 
     for target in ConnectTarget::remote(&address, settings.rewind_login(), 2000) {
         let written: Result<(), SqlError> =
             async { Session::open(&target, by).await?.run(WRITE_RECORD_QUERY, by).await }.await;
         match written {
-            Ok(()) => return,
+            Ok(()) => return true,
             Err(why) => {
                 tracing::debug!("no record on {}: {why}", source.name);
             }
         }
     }
+    by.left().is_zero()
 }
