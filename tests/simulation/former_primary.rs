@@ -32,6 +32,8 @@ struct Outcome {
     violated: Option<String>,
     /// Microseconds from the fault until another member accepted clients.
     replaced_after: Option<u64>,
+    /// The cut had ended by then, so the former primary could say that it has stopped.
+    could_answer: bool,
 }
 
 /// Cuts the primary from its standbys, in one direction or in both, and from the DCS a little earlier or later.
@@ -57,7 +59,7 @@ fn cut_off(seed: u64, is_citus_group: bool) -> Outcome {
         });
         world.after(store_after, move |world| world.cut_store(primary, true, lasts));
     });
-    let mut outcome = Outcome { violated: None, replaced_after: None };
+    let mut outcome = Outcome { violated: None, replaced_after: None, could_answer: false };
     for after in (0..200).map(|step| step * 100 * MS) {
         run.executor.run_until(began + after);
         let world = run.executor.world.lock().unwrap();
@@ -66,6 +68,7 @@ fn cut_off(seed: u64, is_citus_group: bool) -> Outcome {
         }
         outcome.violated = world.failed.as_ref().map(|(rule, what)| format!("{rule}: {what}"));
     }
+    outcome.could_answer = outcome.replaced_after >= Some(members_after + lasts);
     outcome
 }
 
@@ -76,9 +79,10 @@ fn a_former_primary_has_stopped_before_its_successor_serves() {
     for seed in 1..=SEEDS {
         let (group, plain) = (cut_off(seed, true), cut_off(seed, false));
         assert_eq!((group.violated, plain.violated), (None, None), "seed {seed}");
+        let wait = if group.could_answer { 0 } else { 500 * MS };
         if let (Some(group), Some(plain)) = (group.replaced_after, plain.replaced_after) {
             assert!(
-                (plain + 500 * MS..plain + 7 * SECOND).contains(&group),
+                (plain + wait..plain + 7 * SECOND).contains(&group),
                 "seed {seed}: {group}, {plain}"
             );
             compared += 1;

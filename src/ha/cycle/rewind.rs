@@ -12,7 +12,9 @@ use crate::rules::divergence::{Divergence, compare_histories};
 use crate::rules::lineage::{self, SourceLineage};
 use crate::rules::timeline_origin;
 use crate::switchover::on_leader;
+use crate::upstream::is_promotion_pending;
 use hathi_dcs::{Deadline, Role};
+use hathi_model::fast_failover::longest_round_trip_ms;
 use hathi_model::observation::{DivergedData, ServerStatus, WalEnd};
 use hathi_model::rule::Rule;
 use hathi_model::task::{ReinitReason, Task};
@@ -443,6 +445,9 @@ pub async fn is_earlier_state_of_leader(cycle: &mut Cycle<'_>) -> Option<bool> {
 /// Longest time in milliseconds for which one cycle waits for the promotion of the leader. It sees no event meanwhile.
 const PROMOTION_WAIT_MS: u64 = 1_000;
 
+/// Time limit in milliseconds for that wait and the answer, without the round trips of a login, if the source may be dead.
+const DOUBTED_LIMIT_MS: u64 = PROMOTION_WAIT_MS + 400;
+
 /// Asks a source for its timeline and history. `None`: it does not answer.
 async fn fetch_source_history(
     cycle: &mut Cycle<'_>,
@@ -450,7 +455,11 @@ async fn fetch_source_history(
     awaits_promotion: bool,
 ) -> Option<SourceHistory> {
     let (ports, now) = (cycle.ports, cycle.now());
-    let by = Deadline(now.plus(3_000));
+    // The winner of an election may die, and the next election must not wait for this answer.
+    let is_doubted = awaits_promotion && is_promotion_pending(cycle)
+        || cycle.loop_state.detach.silent_primary.as_ref() == Some(&source.name);
+    let short_ms = DOUBTED_LIMIT_MS + 8 * longest_round_trip_ms(&cycle.view, None);
+    let by = Deadline(now.plus(if is_doubted { short_ms.min(3_000) } else { 3_000 }));
     let answer = if awaits_promotion {
         // The first commit there waits for a standby, and the DCS would tell of the promotion much later.
         let wait_ms = PROMOTION_WAIT_MS.min(freshness::max_age_ms(cycle.settings.timing));

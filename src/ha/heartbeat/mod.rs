@@ -35,7 +35,7 @@ use crate::lease::Lease;
 use crate::loop_state::LoopState;
 use futures::channel::oneshot;
 use futures::future::select;
-use hathi_dcs::{ClusterView, MemberName, Millis};
+use hathi_dcs::{ClusterView, Deadline, Freshness, MemberName, Millis};
 use hathi_model::event::Event;
 use hathi_model::fast_failover::{ROUNDS, check_watched, longest_round_trip_ms, round_length_ms};
 use hathi_model::ha_settings::HaSettings;
@@ -154,7 +154,14 @@ impl Heartbeats {
             let takes_part = state.is_ping_refused
                 || !state.standby_watch.is_empty()
                 || check_watched(view).is_ok();
-            state.armed_view = takes_part.then(|| view.clone());
+            // This cycle may have read its view before the one of `catch_up`.
+            let is_older = |armed: &Arc<ClusterView>| {
+                let in_sync = view.sync.as_ref().and_then(|it| it.value.leader.as_ref());
+                armed.leader_name() == view.leader_name()
+                    && in_sync.is_some_and(|name| Some(name) != view.leader_name())
+            };
+            let armed = state.armed_view.take().filter(is_older);
+            state.armed_view = armed.or_else(|| takes_part.then(|| view.clone()));
             // The others see a new record of this member at once, but it starts no cycle here.
             let own = loop_state.published_record.as_ref().map(|(data, _)| (&settings.me, data));
             state.round_trip_ms = longest_round_trip_ms(view, own);
@@ -228,6 +235,23 @@ impl Heartbeats {
 
     fn pinged_since(&self, since: Millis) -> Vec<MemberName> {
         names_since(&self.state.lock().pinged_at, since)
+    }
+
+    /// Begins to watch the winner of an election. The cycle that has seen it may be waiting for its promotion.
+    async fn catch_up(&self, ports: &Ports) {
+        let is_due = |state: &SharedState| {
+            state.is_lock_free && state.is_read_only && state.armed_view.is_some()
+        };
+        if !is_due(&self.state.lock()) {
+            return;
+        }
+        let by = Deadline(ports.clock.now().plus(round_ms(ports, self) / 4));
+        let Ok(view) = ports.dcs.load(Freshness::Watched, by).await else { return };
+        let me = &ports.configuration.settings().me;
+        let mut state = self.state.lock();
+        if is_due(&state) && check_watched(&view).is_ok_and(|winner| winner.name != *me) {
+            state.armed_view = Some(Arc::new(view));
+        }
     }
 
     /// Returns the view of the armed cluster, as long as this member is its leader.

@@ -93,6 +93,7 @@ pub async fn watch_standbys(
         }
         // Without a lease the cycles decide, and an isolated primary stays so until they have.
         if lease.until(ports.clock.now()).is_none() {
+            heartbeats.catch_up(ports).await;
             // They may be waiting for the server that hangs.
             if gave_way && had_lease && !ports.configuration.settings().pause {
                 step_down(ports, heartbeats, events).await;

@@ -89,7 +89,7 @@ pub async fn watch_primary(
             futures::join!(run_round(ports, heartbeats, events, &view, &mut silence, end), warm_up);
         heartbeats.state.lock().silent_primary =
             (silence.rounds > ROUNDS / 2).then(|| primary.clone());
-        ports.clock.sleep_until(end.0).await;
+        futures::join!(heartbeats.catch_up(ports), ports.clock.sleep_until(end.0));
         if silence.unanswered > 0 {
             // The leader of the DCS avoids the primary's machine, but may have died with it, as in one site.
             let others = silence.unanswered_by_others.iter().filter(|(_, rounds)| **rounds > 0);
