@@ -197,3 +197,35 @@ fn a_primary_without_its_agent_confirms_nothing_after_the_detachment() {
     set_mutation(None);
     assert!(found.is_some(), "ReloadDetaches is not found");
 }
+
+/// The fault strikes a winner before its first commit, and two other standbys are left.
+#[test]
+fn a_winner_without_a_commit_gives_way() {
+    fn strike_winner(world: &mut World, former: usize, fault: Fault) {
+        let has_won = |node: &usize| *node != former && world.nodes[*node].server.writable();
+        match (0..world.members()).find(has_won) {
+            Some(winner) => fault(world, winner, true),
+            None => world.after(MS, move |world| strike_winner(world, former, fault)),
+        }
+    }
+    for (what, fault) in
+        [("server", SERVER_HANGS), ("disk", DISK_HANGS), ("port", REPLICATION_IS_CUT)]
+    {
+        for seed in 1..=SEEDS {
+            let mut run = Run::start_with(seed, 4, Quorum, |base| base.synchronous.strict = true);
+            let primary = run.primary;
+            run.strike("two failures in a row", move |world| {
+                world.lasts(60 * SECOND, |_| {});
+                world.crash_agent_silently(primary, 2 * SECOND);
+                world.pg_die(primary, "power");
+                world.nodes[primary].fence = None;
+                strike_winner(world, primary, fault);
+            });
+            let wait = longest_wait(&mut run, 20 * SECOND, |_| true);
+            assert!(
+                wait.as_ref().is_ok_and(|it| *it <= 2 * BOUND),
+                "{what}, seed {seed}: {wait:?}"
+            );
+        }
+    }
+}

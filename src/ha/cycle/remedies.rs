@@ -45,10 +45,11 @@ pub async fn reconnect_or_restart(
 ) -> Option<Decision> {
     let ServerStatus::Standby(standby) = &cycle.pg.server else { return None };
     let (now, state) = (cycle.now(), &mut *cycle.loop_state);
-    let is_behind = |it: &Member| !standby.streaming || it.data.lsn() > Some(standby.lsn());
-    let lacks_wal = leader == Some(&upstream.name)
-        && cycle.view.leader_member().is_some_and(|it| is_running(it) && is_behind(it))
-        && (state.rewind == RewindState::NotNeeded || standby.streaming)
+    let could_follow = leader == Some(&upstream.name) && state.rewind == RewindState::NotNeeded;
+    let is_behind = |it: &Member| {
+        if standby.streaming { it.data.lsn() > Some(standby.lsn()) } else { could_follow }
+    };
+    let lacks_wal = cycle.view.member(&upstream.name).is_some_and(|it| is_running(it) && is_behind(it))
         // There the remote primary has answered, and the standby leader may be dead.
         && cycle.settings.standby_cluster.is_none()
         && !state.follower.wal_is_gone
@@ -131,7 +132,7 @@ fn harmless_copy(cycle: &Cycle<'_>) -> Option<ReinitReason> {
 }
 
 /// Replaces a wait, a start or a rewind by a new copy, if they have long been in vain while the leader has answered. Does so
-/// at once if the leader has removed the WAL that this member has asked for.
+/// at once if the leader has removed the next WAL that this member needs.
 pub fn copy_if_stuck(cycle: &mut Cycle<'_>, decision: Decision) -> Decision {
     let Lock::Other { holder } = &cycle.lock else { return decision };
     let leads = |it: &Member| {
@@ -146,11 +147,13 @@ pub fn copy_if_stuck(cycle: &mut Cycle<'_>, decision: Decision) -> Decision {
     let is_stuck =
         source.is_some() && state.progress.lacks_wal() && cycle.settings.standby_cluster.is_none();
     let stuck_ms = state.remedies.stuck_ms(holder, state.progress.furthest_replay(), is_stuck, now);
-    let has_asked = match &cycle.pg.server {
-        ServerStatus::Standby(it) => it.received.is_some() && !it.streaming && !it.from_archive,
+    let has_no_other_wal = match &cycle.pg.server {
+        ServerStatus::Standby(it) => {
+            (it.received.is_some() || it.on_disk.is_some()) && !it.streaming && !it.from_archive
+        }
         server => *server == ServerStatus::Starting,
     };
-    let is_wal_gone = state.follower.wal_is_gone && has_asked && !cycle.pg.tries_delta_copy;
+    let is_wal_gone = state.follower.wal_is_gone && has_no_other_wal && !cycle.pg.tries_delta_copy;
     // If a new copy does not stream either, the cause is not in the data.
     let is_due = is_wal_gone || stuck_ms >= COPY_AFTER_MS && !state.remedies.has_new_copy;
     let is_futile = matches!(

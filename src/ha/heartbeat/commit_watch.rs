@@ -20,6 +20,8 @@ use hathi_model::testing::mutation::{Mutation, is_mutated};
 
 /// Rounds for which a stall is waited out. The standbys count the rest of [`STALL_ROUNDS`].
 pub const TOLERATED_ROUNDS: u64 = STALL_ROUNDS - ROUNDS;
+/// Further rounds for the standbys to connect to a primary that has just begun. PostgreSQL lets them sleep for five seconds.
+const CONNECT_ROUNDS: u64 = STALL_ROUNDS;
 /// Rounds between two samples of an idle server.
 const IDLE_ROUNDS: u64 = 4;
 /// Samples of an idle server between two searches for work that waits and has written no WAL. A search reads all sessions.
@@ -38,8 +40,10 @@ enum Flow {
 /// The stall of this primary's commits, if there is one.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct CommitWatch {
-    /// The position up to which commits were last confirmed; `None`: they have not passed here yet.
+    /// The position up to which commits were last confirmed; `None`: none has passed since the server began.
     confirmed: Option<Lsn>,
+    /// A commit has passed since this member became the leader.
+    has_led: bool,
     cause: Option<StallCause>,
     rounds: u64,
     /// Samples since the last commit in which nothing waited.
@@ -47,12 +51,15 @@ pub struct CommitWatch {
 }
 
 impl CommitWatch {
-    fn note(&mut self, flow: Flow) {
+    /// `is_repeated`: the last failover has followed another one.
+    fn note(&mut self, flow: Flow, is_repeated: bool) {
         match flow {
-            Flow::Passes(lsn) => *self = Self { confirmed: Some(lsn), ..Self::default() },
+            Flow::Passes(lsn) => {
+                *self = Self { confirmed: Some(lsn), has_led: true, ..Self::default() }
+            }
             Flow::Rests => (self.cause, self.rounds, self.rests) = (None, 0, self.rests + 1),
-            // If no commit has passed since the last change of the leader, another one is not likely to help.
-            Flow::Stalls(_) if self.confirmed.is_none() => {}
+            // If neither has helped, a third one is not likely to.
+            Flow::Stalls(_) if is_repeated && !self.has_led => {}
             Flow::Stalls(cause) => (self.cause, self.rounds) = (Some(cause), self.rounds + 1),
         }
     }
@@ -66,7 +73,8 @@ impl CommitWatch {
         };
         // The sessions are lost already. A recovery that ends while the standbys count is quicker than a failover.
         let is_due = |cause: &StallCause| {
-            self.rounds >= TOLERATED_ROUNDS
+            let connects = *cause == StallCause::Standbys && self.confirmed.is_none();
+            self.rounds >= TOLERATED_ROUNDS + if connects { CONNECT_ROUNDS } else { 0 }
                 || *cause == StallCause::Crash
                 || is_mutated(Mutation::GivesWayAtOnce)
         };
@@ -77,18 +85,28 @@ impl CommitWatch {
     /// Returns the rounds that each standby counts as having missed. Those whose WAL sender stands still are thus given
     /// up just after [`TOLERATED_ROUNDS`].
     pub fn unconfirmed_rounds(&self) -> u64 {
-        let waits = self.cause == Some(StallCause::Standbys);
+        let waits = self.cause == Some(StallCause::Standbys) && self.confirmed.is_some();
         if waits { (self.rounds + ROUNDS).saturating_sub(TOLERATED_ROUNDS + 1) } else { 0 }
     }
 }
 
-/// True while the agent itself stops the commits, for a restart or a change of the leader.
-pub fn is_stop_planned(state: &LoopState) -> bool {
-    let is_recovery = |kind| matches!(kind, TaskKind::StartAsPrimary | TaskKind::SingleUser);
-    state.task.is_some_and(|task| !is_recovery(task.kind))
-        || state.recovery.start_timeout_ms.is_some()
-        || state.upgrade_idle_since.is_some()
-        || state.restore.has_part
+/// How the agent itself stops the commits.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PlannedStop {
+    /// For a restart or a change of the leader, which only a disk that hangs keeps from its end.
+    Task,
+    /// For an operation of the whole cluster, or the end of the agent. No other member could do better.
+    Operation,
+}
+
+pub fn find_planned_stop(state: &LoopState) -> Option<PlannedStop> {
+    if state.upgrade_idle_since.is_some() || state.restore.has_part {
+        return Some(PlannedStop::Operation);
+    }
+    let ends_outage =
+        |kind| matches!(kind, TaskKind::StartAsPrimary | TaskKind::SingleUser | TaskKind::Promote);
+    let has_task = state.task.is_some_and(|task| !ends_outage(task.kind));
+    (has_task || state.recovery.start_timeout_ms.is_some()).then_some(PlannedStop::Task)
 }
 
 /// Returns the position up to which commits are confirmed; `None`: too few of the standbys are connected.
@@ -100,7 +118,20 @@ fn confirmed_position(names: &str, flushed: Lsn, mut of_standbys: Vec<Lsn>) -> O
     }
 }
 
-async fn measure(ports: &Ports, before: CommitWatch, by: Deadline) -> Flow {
+/// Judges a server that takes no commits for now.
+async fn try_disk(ports: &Ports, by: Deadline) -> Flow {
+    if ports.postgres.can_write(by).await { Flow::Rests } else { Flow::Stalls(StallCause::Disk) }
+}
+
+async fn measure(
+    ports: &Ports,
+    before: CommitWatch,
+    plan: Option<PlannedStop>,
+    by: Deadline,
+) -> Flow {
+    if plan == Some(PlannedStop::Task) {
+        return try_disk(ports, by).await;
+    }
     let (inserted, flushed, confirmed) = match ports.postgres.sample_wal(by).await {
         WalSample::Primary { inserted, flushed, names, confirmed } => {
             (inserted, flushed, confirmed_position(&names, flushed, confirmed))
@@ -111,7 +142,8 @@ async fn measure(ports: &Ports, before: CommitWatch, by: Deadline) -> Flow {
         WalSample::Unknown if before.cause == Some(StallCause::Disk) => {
             return Flow::Stalls(StallCause::Disk);
         }
-        WalSample::Standby { .. } | WalSample::Unknown => return Flow::Rests,
+        WalSample::Standby { .. } => return try_disk(ports, by).await,
+        WalSample::Unknown => return Flow::Rests,
     };
     let is_search_due = before.rests < 3 || before.rests.is_multiple_of(SEARCH_SAMPLES);
     match confirmed {
@@ -139,10 +171,14 @@ fn conclude(ports: &Ports, heartbeats: &Heartbeats, events: &Events, flow: Flow)
     }
     let watch = {
         let mut state = heartbeats.state.lock();
-        if state.is_stop_planned {
-            state.commit_watch = CommitWatch::default();
+        let (plan, is_repeated) = (state.planned_stop, state.is_failover_repeated);
+        if plan.is_none()
+            || plan == Some(PlannedStop::Task) && flow == Flow::Stalls(StallCause::Disk)
+        {
+            state.commit_watch.note(flow, is_repeated);
         } else {
-            state.commit_watch.note(flow);
+            let has_led = state.commit_watch.has_led;
+            state.commit_watch = CommitWatch { has_led, ..CommitWatch::default() };
         }
         state.commit_watch
     };
@@ -167,14 +203,19 @@ pub fn reset(heartbeats: &Heartbeats) {
 pub async fn run(ports: &Ports, heartbeats: &Heartbeats, events: &Events) {
     loop {
         let (round_ms, mut began) = (round_ms(ports, heartbeats), ports.clock.now());
-        let before = heartbeats.state.lock().commit_watch;
+        let (before, plan) = {
+            let state = heartbeats.state.lock();
+            (state.commit_watch, state.planned_stop)
+        };
+        let if_late =
+            if plan == Some(PlannedStop::Task) { StallCause::Disk } else { StallCause::Hang };
         let by = Deadline(began.plus(STALL_ROUNDS * round_ms));
-        let mut sample = std::pin::pin!(measure(ports, before, by).fuse());
+        let mut sample = std::pin::pin!(measure(ports, before, plan, by).fuse());
         let flow = loop {
             futures::select_biased! {
                 flow = sample => break flow,
                 () = ports.clock.sleep_until(began.plus(round_ms)).fuse() => {
-                    conclude(ports, heartbeats, events, Flow::Stalls(StallCause::Hang));
+                    conclude(ports, heartbeats, events, Flow::Stalls(if_late));
                     began = ports.clock.now();
                 }
             }

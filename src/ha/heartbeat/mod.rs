@@ -29,7 +29,7 @@ mod standby;
 mod standby_watch;
 
 use crate::events::Events;
-use crate::heartbeat::commit_watch::CommitWatch;
+use crate::heartbeat::commit_watch::{CommitWatch, PlannedStop};
 use crate::heartbeat::standby_watch::{SUSPECT_ROUNDS, StandbyWatch};
 use crate::lease::Lease;
 use crate::loop_state::LoopState;
@@ -86,7 +86,9 @@ struct SharedState {
     /// The last view has no leader.
     is_lock_free: bool,
     /// The agent itself stops the commits, so that is no stall.
-    is_stop_planned: bool,
+    planned_stop: Option<PlannedStop>,
+    /// The last failover has followed another one.
+    is_failover_repeated: bool,
     /// The lease of this leader has ended or is about to, so its server stops whatever becomes of the lock.
     is_lease_over: bool,
     /// The last answer of the primary said that the ping of this standby does not count.
@@ -143,7 +145,8 @@ impl Heartbeats {
         let makes_primary = loop_state.task.is_some_and(|task| task.kind.concerns_a_primary());
         state.is_read_only = !(makes_primary || pg.alive && pg.may_become_primary());
         state.detachment.clone_from(&loop_state.detach.detachment);
-        state.is_stop_planned = commit_watch::is_stop_planned(loop_state);
+        state.planned_stop = commit_watch::find_planned_stop(loop_state);
+        state.is_failover_repeated = loop_state.detach.series_length > 1;
         state.standby_watch.update(settings, loop_state, pg);
         let view = loop_state.view.as_ref().map(|(view, _)| view);
         state.is_lock_free = view.is_some_and(|view| view.is_unlocked());
@@ -178,7 +181,7 @@ impl Heartbeats {
     /// Ends the watch, because no cycle follows. A shutdown has its own way to stop PostgreSQL.
     pub(crate) fn disarm(&self) {
         let mut state = self.state.lock();
-        (state.armed_view, state.is_stop_planned) = (None, true);
+        (state.armed_view, state.planned_stop) = (None, Some(PlannedStop::Operation));
     }
 
     pub(crate) fn silent_primary(&self) -> Option<MemberName> {

@@ -3,12 +3,12 @@
 use super::fast_failover::{
     end_under, execute, lease_end, replaced_before, standbys, wait_for_event, wait_until_armed,
 };
-use super::network_test::NetworkTest;
+use super::network_test::{NetworkTest, options};
 use super::on_machines;
 use hathi_test_support::network::{PG_PORT, Traffic};
 use hathi_test_support::process::{pause_pid, signal_pid};
 use hathi_test_support::wait::PATIENCE;
-use hathi_test_support::{Network, sql};
+use hathi_test_support::{Cluster, Network, Store, sql};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 use std::future::ready;
@@ -104,6 +104,36 @@ fn an_idle_primary_outlasts_a_stall_of_its_agent() {
         cluster.wait("the commits of the standbys", has_served).await;
         cluster.signal_agent(primary, Signal::CONT);
         assert_eq!(cluster.healthy().await, primary, "{}", cluster.report());
+    });
+}
+
+#[test]
+fn a_primary_whose_disk_hangs_in_its_restart_is_replaced() {
+    on_machines(3, |network| async move {
+        let mut cluster = Cluster::prepare(options(&network, Store::Raft)).await;
+        cluster.mount_disks();
+        (0..3).for_each(|node| cluster.start_agent(node));
+        let test = NetworkTest::of(network, cluster).await;
+        let (old, lease_end) = (test.primary, lease_end(&test).await);
+        // The checkpoint before the stop waits for this process, so the restart cannot end before the fault.
+        let find = "SELECT pid FROM pg_stat_activity WHERE backend_type = 'checkpointer'";
+        let checkpointer = sql::value(test.cluster.nodes[old].pg(), find).await.expect("a process");
+        signal_pid(checkpointer.parse().expect("a number"), Signal::STOP);
+        let new = {
+            let restart = test.cluster.send(old, "POST", "/restart", json!({}));
+            let fault = async {
+                test.cluster.logged(old, "restart in progress").await;
+                test.cluster.disks[old].set_frozen(true);
+                replaced_before(&test, lease_end).await
+            };
+            let unanswered = async {
+                let _ = restart.await;
+                std::future::pending().await
+            };
+            tokio::select! { new = fault => new, never = unanswered => never }
+        };
+        test.cluster.disks[old].set_frozen(false);
+        end_under(test, new).await;
     });
 }
 

@@ -61,7 +61,7 @@ async fn wrong_pages_do_not_survive_on_18() {
 /// Each obstacle gets its line, the old data go on serving, and a full copy follows only with a permission.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn obstacles_leave_the_old_data_on_19() {
-    let mut it = pair(19, json!({"reinitialize_without_wal": false})).await;
+    let mut it = pair(19, json!({})).await;
     it.leave(1).await;
     let base = it.value(0, "SELECT lpad(upper(to_hex((redo_lsn - '0/0')::int8)), 16, '0') FROM pg_control_checkpoint()").await;
     it.run("DELETE FROM kept WHERE n <= 100\nCHECKPOINT").await;

@@ -41,6 +41,8 @@ impl DeltaCluster {
             &mut options.local,
             &json!({"bootstrap": {"initdb": [{"wal-segsize": "1"}, "data-checksums"]}}),
         );
+        // For databases as small as these a full copy would be chosen.
+        options.local["postgresql"]["reinitialize_without_wal"] = false.into();
         yaml::merge(&mut options.local, &local);
         Self { cluster: Cluster::prepare(options).await, major, leader: 0 }
     }
