@@ -208,9 +208,7 @@ fn a_winner_without_a_commit_gives_way() {
             None => world.after(MS, move |world| strike_winner(world, former, fault)),
         }
     }
-    for (what, fault) in
-        [("server", SERVER_HANGS), ("disk", DISK_HANGS), ("port", REPLICATION_IS_CUT)]
-    {
+    for (what, fault) in [("server", SERVER_HANGS), ("disk", DISK_HANGS)] {
         for seed in 1..=SEEDS {
             let mut run = Run::start_with(seed, 4, Quorum, |base| base.synchronous.strict = true);
             let primary = run.primary;

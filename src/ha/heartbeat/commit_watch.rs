@@ -20,7 +20,7 @@ use hathi_model::testing::mutation::{Mutation, is_mutated};
 
 /// Rounds for which a stall is waited out. The standbys count the rest of [`STALL_ROUNDS`].
 pub const TOLERATED_ROUNDS: u64 = STALL_ROUNDS - ROUNDS;
-/// Further rounds for the standbys to connect to a primary that has just begun. PostgreSQL lets them sleep for five seconds.
+/// Further rounds for the standbys to connect to a primary that has been restarted. PostgreSQL lets them sleep for five seconds.
 const CONNECT_ROUNDS: u64 = STALL_ROUNDS;
 /// Rounds between two samples of an idle server.
 const IDLE_ROUNDS: u64 = 4;
@@ -60,6 +60,10 @@ impl CommitWatch {
             Flow::Rests => (self.cause, self.rounds, self.rests) = (None, 0, self.rests + 1),
             // If neither has helped, a third one is not likely to.
             Flow::Stalls(_) if is_repeated && !self.has_led => {}
+            // A standby that has never had this timeline would not be elected.
+            Flow::Stalls(StallCause::Standbys) if !self.has_led => {
+                self.note(Flow::Rests, is_repeated)
+            }
             Flow::Stalls(cause) => (self.cause, self.rounds) = (Some(cause), self.rounds + 1),
         }
     }
