@@ -40,8 +40,10 @@ impl Data {
 impl World {
     /// True in one second of seven: the disk has no room for a copy beside the old data.
     pub fn lacks_room(&mut self, node: usize) -> bool {
-        let is_lacking =
-            (self.now_us / SECOND).is_multiple_of(7) && self.nodes[node].server.data.is_some();
+        // A lack of room is a fault, and ends with the others.
+        let is_lacking = !self.quiet
+            && (self.now_us / SECOND).is_multiple_of(7)
+            && self.nodes[node].server.data.is_some();
         self.server(node).room = Room { is_lacking, is_source_proved: false };
         is_lacking
     }

@@ -168,7 +168,13 @@ impl World {
         let lacks_witnesses = self.remote.is_some_and(|it| it.demoted)
             && self.other_tips(node).any(|(_, theirs)| self.is_unrecorded(theirs))
             && self.other_tips(node).count() + 1 < self.members();
+        // The members of `/sync` were rewound to the remote primary. Only they could show that this timeline is the
+        // cluster's own, and not one of the remote cluster with the same number.
+        let is_alone_on_timeline = self.remote.is_some_and(|it| it.demoted)
+            && record.is_some_and(|it| !it.names(&self.nodes[node].name))
+            && self.other_tips(node).all(|(_, theirs)| self.wal.timeline(theirs) < timeline);
         let is_unproved = lacks_witnesses
+            || is_alone_on_timeline
             || record.is_some_and(|record| !self.can_show_commits(node, tip, record));
         let do_votes_decide = record.is_some() && self.store.status.do_commits_wait();
         [

@@ -166,7 +166,8 @@ pub fn copy_if_stuck(cycle: &mut Cycle<'_>, decision: Decision) -> Decision {
     };
     cycle.loop_state.remedies.copies.record_attempt(now);
     let cause = if is_wal_gone { "the WAL that I need is gone" } else { "nothing else has helped" };
-    cycle.add_warning(Rule::NotStreaming, format!("copying the data from {}: {cause}", source.name));
+    cycle
+        .add_warning(Rule::NotStreaming, format!("copying the data from {}: {cause}", source.name));
     let task = Task::Reinitialize { follow: source.clone(), source, why };
     Decision::task(format!("reinitializing because {cause}"), task)
 }
