@@ -19,7 +19,7 @@ mod pause;
 pub mod perform;
 mod promotion_checks;
 mod recovery;
-pub(crate) mod remedies;
+mod remedies;
 mod replication_slots;
 mod restore;
 mod restore_undo;

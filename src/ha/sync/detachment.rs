@@ -8,7 +8,6 @@
 //! A standby shows its detachment only between cycles, so it has ceased to show it before its next read of the DCS.
 
 use crate::context::{Cycle, PROBE_LIMIT_MS};
-use crate::cycle::remedies;
 use crate::decision::Decision;
 use crate::peers;
 use crate::rules::sync::{active_record, is_same_name};
@@ -59,8 +58,8 @@ fn ask(
     cycle.ports.peers.heartbeats(members.collect(), None, cycle.deadline(limit_ms))
 }
 
-/// Detaches this standby before an election. `Some`: it has just done so, and ends the cycle to let the others know.
-pub async fn detach(cycle: &mut Cycle<'_>) -> Option<Decision> {
+/// Detaches this standby before an election. `Some`: it has just tried. A success ends the cycle to let the others know.
+pub async fn detach(cycle: &mut Cycle<'_>) -> Option<Result<Decision, PgError>> {
     let (primary, _) = former_primary(cycle).filter(|(_, it)| !it.value.voters.is_empty())?;
     if !matches!(cycle.pg.server, ServerStatus::Standby(_))
         || cycle.loop_state.detach.is_detached_from(&primary)
@@ -84,7 +83,7 @@ pub async fn detach(cycle: &mut Cycle<'_>) -> Option<Decision> {
     cycle.observe_again().await;
     if let Err(error) = detached {
         cycle.add_failure(Rule::Detachment, format!("not detached from {primary}: {error}"));
-        return (error == PgError::Hung).then(|| remedies::kill_standby(cycle));
+        return Some(Err(error));
     }
     let ServerStatus::Standby(standby) = &cycle.pg.server else { return None };
     let (timeline, lsn, now) = (Some(standby.timeline), standby.lsn(), cycle.now());
@@ -92,7 +91,7 @@ pub async fn detach(cycle: &mut Cycle<'_>) -> Option<Decision> {
     let line = format!("detached from {primary} before the leader race");
     let detachment = Detachment { from: primary, timeline, lsn };
     cycle.loop_state.detach.on_detached(detachment, now, cycle.settings.timing.ttl_ms());
-    Some(Decision::line(line).again_at(now))
+    Some(Ok(Decision::line(line).again_at(now)))
 }
 
 /// Checks that a blocking set has detached, before this member asks for the leader lock. `is_waived`: this election needs

@@ -20,7 +20,7 @@ pub use race::acquire_lock;
 pub use requested::check_request;
 
 use crate::context::Cycle;
-use crate::cycle::{follower, promotion_checks, restore_undo, standby_cluster};
+use crate::cycle::{follower, promotion_checks, remedies, restore_undo, standby_cluster};
 use crate::decision::{Decision, DemotionCause};
 use crate::rules::election_refusal::ElectionRefusal;
 use crate::rules::race_backoff;
@@ -28,6 +28,7 @@ use crate::rules::schedule::ScheduleState;
 use crate::sync::detachment;
 use hathi_dcs::Millis;
 use hathi_model::advice::RACE_REFUSED;
+use hathi_model::effects::PgError;
 use hathi_model::observation::ServerStatus;
 use hathi_model::rule::Rule;
 use hathi_model::testing::mutation::{Mutation, is_mutated};
@@ -39,8 +40,10 @@ pub async fn run_election(cycle: &mut Cycle<'_>) -> Decision {
     {
         return decision;
     }
-    if let Some(decision) = detachment::detach(cycle).await {
-        return decision;
+    match detachment::detach(cycle).await {
+        Some(Ok(decision)) => return decision,
+        Some(Err(PgError::Hung)) => return remedies::kill_standby(cycle),
+        Some(Err(_)) | None => {}
     }
     if let Err(refusal) = candidacy::check(cycle).await {
         return on_refusal(cycle, &refusal).await;
