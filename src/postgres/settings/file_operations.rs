@@ -80,7 +80,12 @@ fn rewrite(settings: &PostgresSettings, path: &Path, text: &[u8]) -> io::Result<
         return Ok(false);
     }
     let mode = mode_for(&settings.data_dir, path);
-    if !old.as_ref().is_ok_and(|old| old.is_empty() || old.starts_with(HEADER.as_bytes())) {
+    let is_base =
+        |old: &Vec<u8>| file_bytes::read(&settings.base_config_file()).is_ok_and(|it| it == *old);
+    if !old
+        .as_ref()
+        .is_ok_and(|old| old.is_empty() || old.starts_with(HEADER.as_bytes()) || is_base(old))
+    {
         let mut backup_path = path.as_os_str().to_owned();
         backup_path.push(".orig");
         match old {
@@ -167,7 +172,10 @@ pub fn ensure_base(settings: &PostgresSettings) -> io::Result<()> {
     let original = settings.config_file();
     let of_initdb = in_data_dir("postgresql.conf").unwrap_or_default();
     match file_bytes::read_lossy(&original) {
-        Ok(text) if !is_generated(&text) => std::fs::rename(&original, &base),
+        // Other programs read the file meanwhile, so it stays until it is replaced. Not each file can be linked.
+        Ok(text) if !is_generated(&text) => {
+            std::fs::hard_link(&original, &base).or_else(|_| std::fs::rename(&original, &base))
+        }
         Err(why) if why.kind() != io::ErrorKind::NotFound => {
             Err(hathi_disk::with_path(&original)(why))
         }
@@ -291,7 +299,10 @@ mod tests {
         std::fs::write(at("postgresql.conf"), "port = 1\n").unwrap();
         std::fs::write(at("postgresql.auto.conf"), "restore_command = 'x'\na = 1\n").unwrap();
         let parameters = settings.effective_parameters();
+        ensure_base(&settings).unwrap();
+        assert!(at("postgresql.conf").exists(), "the file is never missing");
         assert!(write_all(&settings, &RecoverySettings::Primary, None, &parameters).unwrap());
+        assert!(!at("postgresql.conf.orig").exists());
         assert!(
             !write_all(&settings, &RecoverySettings::Primary, None, &parameters).unwrap(),
             "no change"
