@@ -241,7 +241,7 @@ fn no_crate_uses_what_it_promises_to_do_without() {
     }
 }
 
-/// The README names the oldest Rust, and the packages for another architecture are built with an older one than the tests.
+/// The README names the oldest Rust.
 #[test]
 fn no_locked_crate_needs_a_newer_rust_than_hathi() {
     let minor = |version: &str| version.split('.').nth(1).and_then(|it| it.parse::<u32>().ok());

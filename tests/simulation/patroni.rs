@@ -38,9 +38,9 @@ pub fn draw(world: &mut World, seed: u64, guarded: bool) {
     let ours = random.below(members as u64) as usize;
     // One of our members has to create the cluster, because the model of Patroni does not.
     let ours = if world.nodes[ours].nofailover { 0 } else { ours };
-    for node in 0..members {
+    for (index, node) in world.nodes[..members].iter_mut().enumerate() {
         // There is at least one member of each kind. The first node, which can always lead, may be either.
-        world.nodes[node].patroni = node != ours && (random.percent(50) || members == 2);
+        node.patroni = index != ours && (random.percent(50) || members == 2);
     }
     let other = (ours + 1) % members;
     world.nodes[other].patroni = true;

@@ -138,8 +138,7 @@ impl DataDir {
             .mode(FILE_MODE)
             .open(path.join("lock"))
             .map_err(data_dir_error)?;
-        rustix::fs::flock(&lock, rustix::fs::FlockOperation::NonBlockingLockExclusive)
-            .map_err(|_| StartError::InUse { dir: path.display().to_string() })?;
+        lock.try_lock().map_err(|_| StartError::InUse { dir: path.display().to_string() })?;
         Ok(Self { path: path.to_owned(), _lock: lock })
     }
 }

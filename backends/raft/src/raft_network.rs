@@ -29,18 +29,16 @@ pub(crate) struct PeerConnection {
 type Failure<E> = RPCError<u64, BasicNode, E>;
 
 impl PeerConnection {
-    async fn request<E: std::error::Error>(
+    async fn request(
         &self,
         request: PeerRequest,
         option: &RPCOption,
-    ) -> Result<PeerResponse, Failure<E>> {
+    ) -> Result<PeerResponse, Unreachable> {
         let limit = option.hard_ttl().max(MIN_RPC_TIMEOUT);
         match self.network.link(self.target, &self.addr).request(request, limit).await {
-            Ok(PeerResponse::No(why)) => {
-                Err(RPCError::Unreachable(Unreachable::new(&WireError::Refused(why))))
-            }
+            Ok(PeerResponse::No(why)) => Err(Unreachable::new(&WireError::Refused(why))),
             Ok(response) => Ok(response),
-            Err(error) => Err(RPCError::Unreachable(Unreachable::new(&error))),
+            Err(error) => Err(Unreachable::new(&error)),
         }
     }
 }

@@ -43,7 +43,7 @@ impl AsyncRuntime for RuntimeWithoutTicks {
     }
 
     fn sleep_until(_deadline: Self::Instant) -> Self::Sleep {
-        TokioRuntime::sleep(Duration::from_secs(24 * 3_600))
+        TokioRuntime::sleep(Duration::from_hours(24))
     }
 
     fn timeout<R, F: Future<Output = R> + OptionalSend>(

@@ -87,8 +87,8 @@ impl RedisStore {
         };
         let revision = parts.first().map_or(0, number);
         let mut snapshot = StoreSnapshot { revision, keys: Keys::new(), next_end_ms: None };
-        for part in parts.get(1..).unwrap_or_default().chunks_exact(5) {
-            let [name, value, version, lease, left] = part else { continue };
+        for [name, value, version, lease, left] in parts.get(1..).unwrap_or_default().as_chunks().0
+        {
             if let Ok(left) = u64::try_from(number(left)) {
                 snapshot.next_end_ms =
                     Some(snapshot.next_end_ms.map_or(left, |least| least.min(left)));

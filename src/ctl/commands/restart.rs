@@ -23,7 +23,7 @@ use std::time::Duration;
 
 /// Longest time that a member may work on a restart while it answers other requests. A shutdown checkpoint and a
 /// recovery take as long as they take.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(3600);
+const REQUEST_TIMEOUT: Duration = Duration::from_hours(1);
 
 /// `restart`
 #[derive(Clone, Debug, Default, clap::Args)]

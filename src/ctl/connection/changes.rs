@@ -43,7 +43,7 @@ mod tests {
         let burst = stream::iter([Change::Leader, Change::Status]).chain(stream::pending());
         let mut changes = ClusterChanges(burst.boxed());
         let start = Instant::now();
-        changes.next(start + Duration::from_secs(3600)).await;
+        changes.next(start + Duration::from_hours(1)).await;
         let second = Instant::now();
         changes.next(second + 4 * DEBOUNCE).await;
         assert!(second.elapsed() >= 4 * DEBOUNCE);

@@ -424,6 +424,6 @@ fn update_progress(cycle: &mut Cycle<'_>, outcome: &Outcome) {
         task: cycle.loop_state.task.map(|task| (task.kind, task.since)),
         now: cycle.now(),
     };
-    let line = Some(outcome.line.as_str()).filter(|_| !outcome.is_idle);
+    let line = (!outcome.is_idle).then_some(outcome.line.as_str());
     progress::update(&mut cycle.loop_state.progress, end, line);
 }

@@ -37,8 +37,7 @@ fn choose(
     highest: Option<Timeline>,
 ) -> Option<Timeline> {
     let own = |is_needed: fn(WalEnd, LaterTimeline) -> bool| {
-        Some(end?.timeline)
-            .filter(|_| end.zip(later).is_some_and(|(end, later)| is_needed(end, later)))
+        is_needed(end?, later?).then_some(end?.timeline)
     };
     match leadership {
         Leadership::Primary(timeline) => (highest > Some(timeline)).then_some(timeline),

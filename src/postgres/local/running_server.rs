@@ -214,7 +214,7 @@ impl SessionSetting {
             "configuration file" | "command line" | "environment variable" => {
                 // A session shows the values of its own socket, and `(disabled)` for a command that is not used.
                 let is_hidden = self.name.starts_with("tcp_") || self.session_value == "(disabled)";
-                let session_value = Some(self.session_value.clone()).filter(|_| !is_hidden);
+                let session_value = (!is_hidden).then(|| self.session_value.clone());
                 session_value.or_else(|| configured.cloned())
             }
             // A value of the role, the database or the connection hides the server's.

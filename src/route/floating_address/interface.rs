@@ -8,10 +8,8 @@ use ipnet::IpNet;
 use nix::sys::socket::LinkAddr;
 use rtnetlink::packet_core::NetlinkPayload;
 use rtnetlink::packet_route::RouteNetlinkMessage;
-use rtnetlink::packet_route::address::{
-    AddressAttribute, AddressHeaderFlags, AddressMessage, CacheInfo,
-};
-use rtnetlink::{Handle, MulticastGroup};
+use rtnetlink::packet_route::address::{AddressAttribute, AddressHeaderFlags, AddressMessage};
+use rtnetlink::{AddressMessageBuilder, Handle, MulticastGroup};
 use std::io;
 use std::net::IpAddr;
 use std::time::Duration;
@@ -82,23 +80,18 @@ impl Interface {
 
     /// Adds the address for so many seconds from now, or gives it that lifetime.
     pub async fn hold(&self, address: IpAddr, seconds: u32) -> io::Result<()> {
-        with_netlink(|handle| {
-            // Connections that this machine opens must keep their source, which pg_hba.conf and the store expect. So the
-            // address has no subnet, and for IPv6 it is deprecated.
-            let prefix_len = IpNet::from(address).prefix_len();
-            let mut request = handle.address().add(self.index, address, prefix_len).replace();
-            let mut lifetimes = CacheInfo::default();
-            lifetimes.ifa_valid = seconds;
-            lifetimes.ifa_preferred = if address.is_ipv4() { seconds } else { 0 };
-            let message = request.message_mut();
-            message.attributes.push(AddressAttribute::CacheInfo(lifetimes));
-            if address.is_ipv6() {
-                // The detection of duplicates takes a second, and would fail beside an earlier holder.
-                message.header.flags = AddressHeaderFlags::Nodad;
-            }
-            request.execute()
-        })
-        .await
+        // Connections that this machine opens must keep their source, which pg_hba.conf and the store expect. So the
+        // address has no subnet, and for IPv6 it is deprecated.
+        let mut message = AddressMessageBuilder::<IpAddr>::new()
+            .ifindex(self.index)
+            .address(address, IpNet::from(address).prefix_len())
+            .lifetimes(if address.is_ipv4() { seconds } else { 0 }, seconds)
+            .build();
+        if address.is_ipv6() {
+            // The detection of duplicates takes a second, and would fail beside an earlier holder.
+            message.header.flags = AddressHeaderFlags::NoDad;
+        }
+        with_netlink(|handle| handle.address().replace(message).execute()).await
     }
 }
 
@@ -126,7 +119,7 @@ fn select_interface(
 }
 
 pub async fn local_addresses() -> io::Result<Vec<LocalAddress>> {
-    let messages = with_netlink(|handle| handle.address().get().execute().try_collect()).await;
+    let messages = with_netlink(|handle| handle.address().dump().execute().try_collect()).await;
     messages.map(|messages: Vec<_>| messages.iter().filter_map(LocalAddress::of).collect())
 }
 
@@ -135,8 +128,7 @@ pub async fn release(address: IpAddr) -> io::Result<bool> {
     let found = local_addresses().await?.into_iter().find(|local| local.is_floating(address));
     let Some(LocalAddress { network, index, .. }) = found else { return Ok(false) };
     let removed = with_netlink(|handle| {
-        let mut request = handle.address().add(index, address, network.prefix_len());
-        handle.address().del(request.message_mut().clone()).execute()
+        handle.address().del_ip(index, address, network.prefix_len()).execute()
     });
     match removed.await {
         // The lifetime of the address has just ended.
@@ -159,7 +151,8 @@ pub fn watch_removals(address: IpAddr) -> BoxStream<'static, ()> {
             return stream::empty().boxed();
         }
     };
-    let removals = notices.take_until(connection).filter_map(move |(notice, _)| async move {
+    let removals = notices.take_until(connection).filter_map(move |notice| async move {
+        let (notice, _) = notice.ok()?;
         let NetlinkPayload::InnerMessage(RouteNetlinkMessage::DelAddress(message)) = notice.payload
         else {
             return None;
@@ -181,7 +174,7 @@ where
             rtnetlink::Error::NetlinkError(message) => message.to_io(),
             other => io::Error::other(other.to_string()),
         }),
-        () = connection => Err(io::ErrorKind::BrokenPipe.into()),
+        ended = connection => Err(ended.map_or_else(io::Error::other, |()| io::ErrorKind::BrokenPipe.into())),
         () = tokio::time::sleep(NETLINK_TIMEOUT) => Err(io::ErrorKind::TimedOut.into()),
     }
 }

@@ -66,7 +66,7 @@ async fn sample(network: Arc<Network>, address: IpAddr, shared: Arc<Mutex<Shared
 /// Writes rows through the address, and logs in again after each error.
 async fn write_rows(server: SocketAddr, authority: PathBuf, shared: Arc<Mutex<Shared>>) {
     let mut open: Option<Session> = None;
-    for id in 0_u64.. {
+    for id in 0..u64::MAX {
         tokio::time::sleep(INTERVAL).await;
         let password = shared.lock().unwrap().password.clone();
         let attempt = async {

@@ -3,7 +3,6 @@
 
 use crate::process::{belonging_to, signal_pid};
 use crate::wait::PATIENCE;
-use rustix::fs::{FlockOperation, flock};
 use rustix::process::Signal;
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -26,7 +25,7 @@ impl Owner {
         // Locked before it gets its name, so that no other process finds it unlocked.
         let unfinished = dir.join("owner.new");
         let file = File::create(&unfinished)?;
-        flock(&file, FlockOperation::NonBlockingLockExclusive)?;
+        file.try_lock()?;
         std::fs::rename(&unfinished, dir.join(LOCK))?;
         Ok(Self(file))
     }
@@ -43,7 +42,7 @@ pub fn clean(prefix: &str) -> usize {
 
 fn end(dir: &Path) -> bool {
     let Ok(lock) = File::options().write(true).open(dir.join(LOCK)) else { return false };
-    if flock(&lock, FlockOperation::NonBlockingLockExclusive).is_err() {
+    if lock.try_lock().is_err() {
         return false;
     }
     crate::disk::mounted_below(dir).iter().for_each(|place| crate::disk::repair(place));

@@ -196,8 +196,8 @@ pub fn resident_kb(pids: &[u32]) -> Option<u64> {
             let mut entries = vec![0; usize::try_from((to - from) * 8).ok()?];
             // [vsyscall] cannot be read, and is not memory of these processes.
             let Ok(read) = map.read_at(&mut entries, from * 8) else { continue };
-            for entry in entries[..read].chunks_exact(8) {
-                let entry = u64::from_ne_bytes(entry.try_into().ok()?);
+            for entry in entries[..read].as_chunks().0 {
+                let entry = u64::from_ne_bytes(*entry);
                 if entry & PAGE_PRESENT != 0 && entry & FRAME_NUMBER != 0 {
                     pages.insert(entry & FRAME_NUMBER);
                 }

@@ -2,7 +2,6 @@
 //! the table, or writes it (`UPDATE_STORES=1`).
 
 use super::{Summary, TESTS};
-use rustix::fs::{FlockOperation, flock};
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 
@@ -142,7 +141,7 @@ pub fn check(store: &str, summary: &Summary) {
     every_fault_is_told();
     let update = std::env::var_os("UPDATE_STORES").is_some();
     let lock = std::fs::File::open(page()).expect("docs/internals/store-tests.md is there");
-    flock(&lock, FlockOperation::LockExclusive).expect("a lock");
+    lock.lock().expect("a lock");
     let text = std::fs::read_to_string(page()).expect("docs/internals/store-tests.md can be read");
     let between = text.split_once(BEGIN).and_then(|(before, rest)| {
         let (table, after) = rest.split_once(END)?;

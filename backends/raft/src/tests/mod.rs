@@ -64,7 +64,7 @@ impl Faults {
         tokio::time::sleep(Duration::from_millis(slow.into())).await;
         let count = |left: u32| left.checked_sub(1);
         let counted =
-            |_: &PeerResponse| self.cut.fetch_update(Ordering::SeqCst, Ordering::SeqCst, count);
+            |_: &PeerResponse| self.cut.try_update(Ordering::SeqCst, Ordering::SeqCst, count);
         if answer.as_ref().is_ok_and(|answer| counted(answer) == Ok(1)) {
             return Err("cut by the test".to_owned());
         }

@@ -378,7 +378,7 @@ fn read_disk(data_dir: &Path, passfile: &Path) -> (DataDirState, Option<ControlF
     let present = state == DataDirContent::Present;
     let (control, error) = match read_control(data_dir) {
         Ok(control) => (Some(control), None),
-        Err(why) => (None, Some(why).filter(|_| present)),
+        Err(why) => (None, present.then_some(why)),
     };
     let has = |name: &str| data_dir.join(name).exists();
     let is_standby_mode = has("standby.signal");

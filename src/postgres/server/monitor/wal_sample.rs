@@ -46,7 +46,8 @@ fn parse(row: &SimpleQueryRow) -> Option<WalSample> {
 /// that is well.
 fn is_same_wait(last: &mut Option<(i32, u64)>, waiter: Option<i32>) -> bool {
     let asleep = |pid| {
-        Some((pid, sleep_count(pid)?)).filter(|_| stat(pid).is_some_and(|it| it.state != 'R'))
+        let count = sleep_count(pid)?;
+        (stat(pid)?.state != 'R').then_some((pid, count))
     };
     *last = waiter.and_then(|waiter| match *last {
         Some(last) => asleep(last.0).filter(|now| *now == last),
