@@ -4,6 +4,7 @@ use super::faults::{
     has_marks, has_no_problem, key, leads, lose, make_directory, mark, prepare, start,
 };
 use super::problems::reports;
+use hathi_test_support::process::pause_pid;
 use hathi_test_support::{Cluster, sql};
 use serde_json::{Value, json};
 use std::fs;
@@ -174,6 +175,13 @@ async fn a_replaced_segment_does_not_stop_the_archiver() {
 async fn a_replaced_segment_is_not_archived_before_a_rewind() {
     let mut cluster = with_strict_archive(false).await;
     let name = leave_unfinished_segment(&mut cluster).await;
+    // The histories fork within a segment, and the old primary has WAL that the standby lacks.
+    mark(&cluster, 0, "b").await;
+    has_marks(&cluster, 1, &format!("first {}b", "a ".repeat(10))).await;
+    let sender = sql::value(cluster.nodes[0].pg(), "SELECT pid FROM pg_stat_replication").await;
+    pause_pid(sender.expect("a WAL sender").parse().expect("a process"));
+    let unsent = "SET synchronous_commit TO local; CREATE TABLE unsent ()";
+    sql::query(cluster.nodes[0].pg(), unsent).await.expect(unsent);
     let current = "SELECT pg_walfile_name(pg_current_wal_insert_lsn())";
     let last = sql::value(cluster.nodes[0].pg(), current).await.expect("a segment");
     lose(&mut cluster, &[0]).await;
