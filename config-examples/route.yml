@@ -1,5 +1,5 @@
 # The file of the router, /etc/hathi/route.yml, on the machine of HAProxy or PgBouncer. Only the first three
-# settings are required; the others show the defaults or examples. See docs/balancers.md.
+# settings are required; the others show the defaults or examples. See docs/router.md.
 
 scope: main                           # the name of the cluster
 members: [10.0.0.1:8008, 10.0.0.2:8008, 10.0.0.3:8008]   # REST APIs; one is enough. With TLS: https://10.0.0.1:8008

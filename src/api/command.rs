@@ -39,6 +39,8 @@ pub enum AgentCommand {
     ShowSettings { reply: oneshot::Sender<Result<Value, String>> },
     /// Read the profile of this member. The error tells why PostgreSQL does not answer.
     ShowProfile { reply: oneshot::Sender<Result<Value, String>> },
+    /// List the old transactions of the clients.
+    ShowTransactions { reply: oneshot::Sender<Result<Value, String>> },
     /// Switchover or failover: the checks that need the DCS ([`hathi_ha::submit_switchover`]), then the wait for the
     /// outcome ([`hathi_ha::await_switchover`]). The agent answers within 2 × max(10, `loop_wait`) seconds plus one
     /// `retry_timeout` and the leader's preparation; the API gives up five seconds after that.

@@ -8,6 +8,7 @@
 use crate::known_members::KnownMembers;
 use crate::metrics::agent_metrics::AgentMetrics;
 use crate::pausing_routers::PausingRouters;
+use crate::routes::connections::ClientConnections;
 use hathi_dcs::{
     CitusGroup, ClusterView, Failsafe, Fitness, Lsn, MemberName, Millis, Role, Timing, Unfit,
     boottime,
@@ -17,6 +18,7 @@ use hathi_ha::{
 };
 use hathi_model::archive::ArchiveStatus;
 use hathi_model::backup::BackupStatus;
+use hathi_model::client_sessions::ConnectionUse;
 use hathi_model::cluster_settings::ClusterSettings;
 use hathi_model::ha_settings::HaSettings;
 use hathi_model::handover::AnnouncedHandover;
@@ -94,6 +96,8 @@ pub struct Snapshot {
     pub archive: ArchiveStatus,
     /// The distance of this primary from a wraparound; `None` on a standby.
     pub counter_ages: Option<[CounterAge; 2]>,
+    /// `None` while PostgreSQL does not run.
+    pub connection_use: Option<ConnectionUse>,
     /// Identifies the `/config` whose effect the member record shows.
     pub config_hash: u32,
     /// The last view, however old it is; it outlives `view`.
@@ -104,6 +108,8 @@ pub struct Snapshot {
     pub completed_handover: Option<Arc<CompletedHandover>>,
     /// The routers for which a switchover waits; shared by all snapshots.
     pub pausing_routers: Arc<PausingRouters>,
+    /// The connections to the floating address; shared by all snapshots.
+    pub client_connections: Arc<ClientConnections>,
     /// The decisions of the last cycles with their reasons; shared by all snapshots.
     pub decision_log: Arc<DecisionLog>,
     /// The metrics of the agent; shared by all snapshots.
@@ -148,11 +154,13 @@ impl Snapshot {
             backup: BackupStatus::default(),
             archive: ArchiveStatus::default(),
             counter_ages: None,
+            connection_use: None,
             config_hash: 0,
             last_view: None,
             handover: None,
             completed_handover: None,
             pausing_routers: Arc::default(),
+            client_connections: Arc::default(),
             decision_log: Arc::default(),
             agent_metrics: Arc::default(),
         }

@@ -8,6 +8,7 @@
 pub mod advice;
 pub mod archive;
 pub mod backup;
+pub mod client_sessions;
 pub mod cluster_history;
 pub mod cluster_notes;
 pub mod cluster_settings;

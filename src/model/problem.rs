@@ -71,6 +71,10 @@ problem_kinds! {
     /// New sessions fail.
     Sessions = "sessions", "clients may not get in either" =>
         "remove the cause, and see in PostgreSQL's log whether clients fail too; a restart is unlikely to help",
+    /// Only the connections that are reserved for superusers are left.
+    Connections = "connections", "new clients are refused" =>
+        "end the sessions that the application has leaked, which pg_stat_activity shows, or use a pooler, or raise \
+         max_connections; a failover does not help",
     /// A command has made the sessions of the primary read-only.
     ReadOnly = "read_only", "new sessions cannot write" =>
         "reset the parameter with the same command, and reload; if this is intended, set it in \

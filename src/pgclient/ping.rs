@@ -29,7 +29,15 @@ pub async fn knock(address: impl ToSocketAddrs) -> io::Result<()> {
     await_end(TcpStream::connect(address).await?).await
 }
 
-/// Does the same at the host or the socket of a login.
+/// True if a [`knock`] gets no reaction in this time, as from a machine that is dead or frozen. One that refuses the
+/// connection is running, and closes its other connections itself.
+pub async fn is_silent(address: impl ToSocketAddrs, limit: Duration) -> bool {
+    use ErrorKind::{HostUnreachable, NetworkUnreachable, TimedOut};
+    let outcome = async { tokio::time::timeout(limit, knock(address)).await? }.await;
+    outcome.is_err_and(|why| matches!(why.kind(), HostUnreachable | NetworkUnreachable | TimedOut))
+}
+
+/// Knocks at the host or the socket of a login.
 ///
 /// # Errors
 /// That of the connection.

@@ -239,8 +239,11 @@ impl Session {
             .connect_timeout(Duration::from_secs(3))
             .keepalives_idle(KEEPALIVE_IDLE)
             .keepalives_interval(KEEPALIVE_INTERVAL)
-            .keepalives_retries(KEEPALIVE_COUNT)
-            .options(&target.options);
+            .keepalives_retries(KEEPALIVE_COUNT);
+        // PgBouncer refuses even empty ones.
+        if !target.options.is_empty() {
+            config.options(&target.options);
+        }
         match &target.login.username {
             Some(user) => config.user(user),
             None => config.user(operating_system_user()),

@@ -14,6 +14,7 @@ pub mod priority;
 pub mod private_file;
 pub mod spawn;
 pub mod systemd;
+pub mod tcp_sockets;
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fd::OwnedFd;

@@ -14,6 +14,7 @@ pub mod config_hash;
 pub mod config_patch;
 pub mod decision;
 mod document;
+pub mod event_stream;
 pub mod floating_address;
 pub mod heartbeat;
 pub mod masking;

@@ -3,6 +3,7 @@
 
 use hathi_dcs::MemberName;
 use hathi_rest::traffic::AnnouncedSwitchover;
+use std::collections::BTreeSet;
 
 /// The PostgreSQL server of one member, as clients reach it.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -27,6 +28,8 @@ pub struct ClusterStatus {
     pub replicas: Vec<Server>,
     /// Every member of the cluster, sorted by name.
     pub members: Vec<Server>,
+    /// The members of which neither the agent nor the server reacts.
+    pub gone: BTreeSet<MemberName>,
     /// The planned change of the leader that is under way.
     pub switchover: Option<AnnouncedSwitchover>,
 }

@@ -12,9 +12,9 @@
 pub mod api_url;
 pub mod cluster_status;
 pub mod configuration;
-mod event_stream;
 pub mod floating_address;
 pub mod haproxy;
+mod known_members;
 mod member;
 mod members;
 pub mod pgbouncer;

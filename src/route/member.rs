@@ -1,12 +1,13 @@
 //! Follows the REST API of one member: its events, or its answers if it has no events for balancers.
 
 use super::api_url::ApiUrl;
-use super::event_stream::{EventReader, StreamMessage};
 use super::report;
 use bytes::Bytes;
 use hathi_dcs::{CitusGroup, Deadline, Millis, boottime};
+use hathi_pgclient::ping::is_silent;
 use hathi_rest::client::{HttpAnswer, HttpClient, HttpError, HttpStream, open_on};
-use hathi_rest::floating_address::{ROUTER_TARGET, agent_socket_name};
+use hathi_rest::event_stream::{EventReader, StreamMessage};
+use hathi_rest::floating_address::{Connection, LOST_EVENT, ROUTER_TARGET, agent_socket_name};
 use hathi_rest::traffic::TrafficDocument;
 use http::header::{CONTENT_TYPE, WARNING};
 use http::{Method, StatusCode};
@@ -26,6 +27,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const DOCUMENTS_VALID_MS: u64 = 10_000;
 /// The time after which such a member may have been updated, and is asked for events again.
 const POLL_PERIOD_MS: u64 = 60_000;
+/// Time in which a running program accepts or refuses a connection. The kernel repeats a lost request after a second.
+pub const REACTION_TIMEOUT: Duration = Duration::from_millis(1_200);
 /// The pause before the first attempt to reconnect, and the longest one; it doubles.
 const MIN_BACKOFF: Duration = Duration::from_millis(50);
 const MAX_BACKOFF: Duration = Duration::from_secs(3);
@@ -35,8 +38,18 @@ const MAX_BACKOFF: Duration = Duration::from_secs(3);
 pub struct MemberUpdate {
     /// Where it was asked.
     pub url: ApiUrl,
-    /// `None`: the last report is still true.
-    pub report: Option<TrafficDocument>,
+    pub news: News,
+}
+
+#[derive(Debug)]
+pub enum News {
+    Report(Box<TrafficDocument>),
+    /// The last report is still true.
+    Unchanged,
+    /// These clients of the floating address have lost their server.
+    LostConnections(Vec<Connection>),
+    /// Neither its agent nor its server reacts, so they will end no session.
+    Gone,
 }
 
 /// The way to the agent on this machine that needs neither TLS nor the network.
@@ -71,6 +84,9 @@ pub struct MemberFollower {
     pub updates: mpsc::Sender<MemberUpdate>,
 }
 
+/// The host and the port of PostgreSQL.
+type ServerAddress = (String, u16);
+
 /// Why a connection, or a time of polling, ended.
 #[derive(Debug)]
 enum EndReason {
@@ -95,11 +111,13 @@ impl MemberFollower {
     /// Follows the member until the future is dropped.
     pub async fn follow(self) {
         let (mut logged, mut backoff) = (LoggedState::Nothing, MIN_BACKOFF);
-        let mut poll_state = PollState::default();
+        let (mut poll_state, mut server) = (PollState::default(), None);
         loop {
             let started_at = boottime();
-            let end_reason = match self.read_events(&mut logged).await {
-                EndReason::NoEvents(why) => self.poll(&mut poll_state, &mut logged, &why).await,
+            let end_reason = match self.read_events(&mut logged, &mut server).await {
+                EndReason::NoEvents(why) => {
+                    self.poll(&mut poll_state, &mut logged, &mut server, &why).await
+                }
                 end_reason @ (EndReason::Lost(_) | EndReason::PollPeriodOver) => end_reason,
             };
             let EndReason::Lost(why) = end_reason else { continue };
@@ -108,6 +126,10 @@ impl MemberFollower {
             } else {
                 tracing::warn!("{}: {why}; it is tried again", self.url);
                 logged = LoggedState::Lost;
+            }
+            if self.is_gone(server.as_ref()).await {
+                server = None;
+                self.send(News::Gone).await;
             }
             // A connection that lasted was a good one: the agent may be back in a moment.
             if boottime().since(started_at) > SILENCE_TIMEOUT_MS {
@@ -118,29 +140,45 @@ impl MemberFollower {
         }
     }
 
-    /// Reads the member's events until the connection ends.
-    async fn read_events(&self, logged: &mut LoggedState) -> EndReason {
+    /// The sessions outlast an agent that is busy or down, and a server that is only slow.
+    async fn is_gone(&self, server: Option<&ServerAddress>) -> bool {
+        let Some(server) = server else { return false };
+        let (agent, server) = (self.url.address(), server.clone());
+        tokio::join!(is_silent(agent, REACTION_TIMEOUT), is_silent(server, REACTION_TIMEOUT))
+            == (true, true)
+    }
+
+    /// Returns the stream of events, and for the log the way on which it comes.
+    async fn open_events(&self, by: Deadline) -> Result<(HttpStream, &'static str), EndReason> {
         let mut path = "events?select=traffic".to_owned();
         if let Some(name) = &self.pauses_as {
             path = format!("{path}&pauses={name}");
         }
-        let by = Deadline::in_ms(SILENCE_TIMEOUT_MS);
         let local = async { open_on(self.local.as_ref()?.connect().await?, ROUTER_TARGET).await };
         let (opened, way) = match timeout(by.left(), local).await {
             Ok(Some(stream)) if is_event_stream(&stream) => (Ok(stream), " over a local socket"),
             Ok(_) => (self.client.open(&self.url.with_path(&path), by).await, ""),
-            Err(_) => return EndReason::Lost("no answer in time".to_owned()),
+            Err(_) => return Err(EndReason::Lost("no answer in time".to_owned())),
         };
-        let mut stream = match opened {
-            Ok(stream) => stream,
-            Err(error) => return EndReason::Lost(describe_error(&error)),
-        };
+        let stream = opened.map_err(|error| EndReason::Lost(describe_error(&error)))?;
         if !is_event_stream(&stream) {
-            return EndReason::NoEvents(format!(
-                "it answers {} to /events",
-                stream.status.as_u16()
-            ));
+            let status = stream.status.as_u16();
+            return Err(EndReason::NoEvents(format!("it answers {status} to /events")));
         }
+        Ok((stream, way))
+    }
+
+    /// Reads the member's events until the connection ends.
+    async fn read_events(
+        &self,
+        logged: &mut LoggedState,
+        server: &mut Option<ServerAddress>,
+    ) -> EndReason {
+        let by = Deadline::in_ms(SILENCE_TIMEOUT_MS);
+        let (mut stream, way) = match self.open_events(by).await {
+            Ok(opened) => opened,
+            Err(end_reason) => return end_reason,
+        };
         let mut reader = EventReader::default();
         let mut silence_deadline = by;
         let mut has_reported = false;
@@ -163,9 +201,14 @@ impl MemberFollower {
                 continue;
             }
             let is_alive_only = messages.iter().all(|message| *message == StreamMessage::KeepAlive);
+            for data in messages.iter().filter_map(|message| data_of(message, LOST_EVENT)) {
+                self.send(News::LostConnections(serde_json::from_str(data).unwrap_or_default()))
+                    .await;
+            }
             // Only the last report matters if several arrive together.
-            let report = match messages.into_iter().rev().find_map(traffic_data) {
-                Some(data) => match report::from_event(&data) {
+            let report = match messages.iter().rev().find_map(|message| data_of(message, "traffic"))
+            {
+                Some(data) => match report::from_event(data) {
                     Ok(report) => Some(report),
                     Err(why) => return EndReason::NoEvents(why),
                 },
@@ -185,7 +228,7 @@ impl MemberFollower {
             }
             has_reported = true;
             silence_deadline = Deadline::in_ms(SILENCE_TIMEOUT_MS);
-            self.send_update(report).await;
+            self.send_report(report, server).await;
         }
     }
 
@@ -194,6 +237,7 @@ impl MemberFollower {
         &self,
         poll_state: &mut PollState,
         logged: &mut LoggedState,
+        server: &mut Option<ServerAddress>,
         why: &str,
     ) -> EndReason {
         let until = boottime().plus(POLL_PERIOD_MS);
@@ -207,7 +251,7 @@ impl MemberFollower {
                 tracing::info!("{}: {why}; it is asked every second instead", self.url);
                 *logged = LoggedState::Polling;
             }
-            self.send_update(report).await;
+            self.send_report(report, server).await;
             sleep(POLL_INTERVAL).await;
         }
         EndReason::PollPeriodOver
@@ -269,10 +313,21 @@ impl MemberFollower {
         }
     }
 
+    /// Passes a report on, or confirms the last one, and notes where the member's server is.
+    async fn send_report(
+        &self,
+        report: Option<TrafficDocument>,
+        server: &mut Option<ServerAddress>,
+    ) {
+        let Some(report) = report else { return self.send(News::Unchanged).await };
+        *server = report.host.clone().zip(report.port);
+        self.send(News::Report(Box::new(report))).await;
+    }
+
     /// Waits while there is more news than the router can read: the member's own buffers hold the rest.
-    async fn send_update(&self, report: Option<TrafficDocument>) {
+    async fn send(&self, news: News) {
         // An error means that the router ends.
-        let _ = self.updates.send(MemberUpdate { url: self.url.clone(), report }).await;
+        let _ = self.updates.send(MemberUpdate { url: self.url.clone(), news }).await;
     }
 }
 
@@ -286,10 +341,10 @@ struct PollState {
     read_at: Option<Millis>,
 }
 
-/// Returns the data of a member's report.
-fn traffic_data(message: StreamMessage) -> Option<String> {
+/// Returns the data of an event of this name.
+fn data_of<'a>(message: &'a StreamMessage, wanted: &str) -> Option<&'a str> {
     match message {
-        StreamMessage::Event { name, data } => (name == "traffic").then_some(data),
+        StreamMessage::Event { name, data } => (name == wanted).then_some(data),
         StreamMessage::KeepAlive => None,
     }
 }

@@ -8,7 +8,8 @@
 
 use super::api_url::ApiUrl;
 use super::cluster_status::{ClusterStatus, PauseNotice, Server};
-use super::member::{MemberFollower, MemberUpdate};
+use super::known_members::KnownMembers;
+use super::member::{MemberFollower, MemberUpdate, News};
 use super::selection::{REPORT_VALID_MS, Selection, ServerSelector};
 use super::settings::RouterSettings;
 use hathi_config::Ctl;
@@ -47,6 +48,7 @@ pub struct Members {
     followers: BTreeMap<ApiUrl, FollowerTask>,
     /// The member that answered at each address, also after it is no longer followed there.
     names: BTreeMap<ApiUrl, MemberName>,
+    known: KnownMembers,
     sender: mpsc::Sender<MemberUpdate>,
     updates: mpsc::Receiver<MemberUpdate>,
 }
@@ -78,6 +80,7 @@ impl Members {
             tasks: JoinSet::new(),
             followers: BTreeMap::new(),
             names: BTreeMap::new(),
+            known: KnownMembers::read(std::env::var_os("STATE_DIRECTORY")),
             sender,
             updates,
         })
@@ -107,22 +110,20 @@ impl Members {
         }
     }
 
-    fn record_update(&mut self, MemberUpdate { url, report }: MemberUpdate) {
+    fn record_update(&mut self, MemberUpdate { url, news }: MemberUpdate) {
         // A task that was ended may have left news behind.
         let Some(follower) = self.followers.get_mut(&url) else { return };
         let now = boottime();
-        follower.updated_at = Some(now);
-        match report {
-            Some(report) => {
+        match (news, self.names.get(&url)) {
+            (News::Report(report), _) => {
                 self.names.insert(url, report.name.clone());
-                self.selector.record_report(report, now);
+                self.selector.record_report(*report, now);
             }
-            None => {
-                if let Some(name) = self.names.get(&url) {
-                    self.selector.confirm_report(name, now);
-                }
-            }
+            (News::Unchanged, Some(name)) => self.selector.confirm_report(name, now),
+            (News::Gone, Some(name)) => return self.selector.record_gone(name),
+            (News::LostConnections(_), _) | (_, None) => return,
         }
+        follower.updated_at = Some(now);
     }
 
     /// Applies changed settings. Reports that were read with the old ones count until they are too old, unless they
@@ -149,6 +150,8 @@ impl Members {
 
     /// Begins to follow the members that joined, and ends it for those that left.
     fn sync_followers(&mut self, now: Millis) {
+        let listed = self.selector.listed_members().values();
+        self.known.update(listed.filter_map(|it| ApiUrl::parse(it.api_url.as_deref()?)).collect());
         let urls = self.urls_to_follow(now);
         let configured = &self.clients.settings.members;
         self.names.retain(|url, _| urls.contains(url) || configured.contains(url));
@@ -173,7 +176,8 @@ impl Members {
             let settings = &self.clients.settings;
             let follower = MemberFollower {
                 url: url.clone(),
-                client,
+                // Its keepalives show a dead machine within two seconds, and wake no process.
+                client: client.with_kept_connections(),
                 scope: settings.scope.clone(),
                 group: Some(settings.group),
                 pauses_as: settings.pgbouncer.is_some().then(router_name),
@@ -202,7 +206,7 @@ impl Members {
             !others.any(|(url, member)| *member == name && is_responding(url))
         };
         let configured = self.clients.settings.members.iter().filter(is_needed);
-        configured.chain(published.keys()).cloned().collect()
+        configured.chain(published.keys()).chain(self.known.urls()).cloned().collect()
     }
 
     fn publish_status(&self, status: ClusterStatus) {

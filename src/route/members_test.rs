@@ -1,6 +1,6 @@
 use super::*;
-use crate::event_stream::MAX_EVENT_BYTES;
 use crate::settings;
+use hathi_rest::event_stream::MAX_EVENT_BYTES;
 use hathi_test_support::wait::PATIENCE;
 use serde_json::Value;
 use std::sync::Mutex;

@@ -10,7 +10,7 @@ use super::report::server_of;
 use super::settings::LagLimit;
 use hathi_dcs::{MemberName, Millis, Timeline};
 use hathi_rest::traffic::{ListedMember, TrafficDocument};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// How long a report counts after its member confirmed it last. A member confirms it every 5 s.
 pub const REPORT_VALID_MS: u64 = 12_000;
@@ -32,6 +32,8 @@ pub struct ServerSelector {
     vacant_since: Option<Millis>,
     /// Replicas that lagged too much, and since when each has caught up.
     lagging: BTreeMap<MemberName, Option<Millis>>,
+    /// The members that have been found gone since they were last heard.
+    gone: BTreeSet<MemberName>,
 }
 
 #[derive(Debug)]
@@ -78,6 +80,7 @@ impl ServerSelector {
     /// Notes what a member reports.
     pub fn record_report(&mut self, report: TrafficDocument, now: Millis) {
         self.drop_expired_reports(now);
+        self.gone.remove(&report.name);
         let previous = self.reports.get(&report.name);
         let claim = match (report.writes, previous) {
             (false, _) => None,
@@ -97,6 +100,12 @@ impl ServerSelector {
         if let Some(last) = self.reports.get_mut(member) {
             last.confirmed_at = now;
         }
+    }
+
+    /// Notes that neither the agent nor the server of a member reacts. Its claim stands: only the others can tell
+    /// that it is no primary any more.
+    pub fn record_gone(&mut self, member: &MemberName) {
+        self.gone.insert(member.clone());
     }
 
     /// The members of the cluster, also while none answers.
@@ -120,7 +129,8 @@ impl ServerSelector {
         let replicas = self.select_replicas(now);
         let switchover = self.reports.values().find_map(|last| last.report.switchover.clone());
         let members = self.listed.values().filter_map(server_of).collect();
-        let status = ClusterStatus { is_known, primary, replicas, members, switchover };
+        let gone = self.gone.clone();
+        let status = ClusterStatus { is_known, primary, replicas, members, gone, switchover };
         Selection { status, next_change_at: self.next_change_at(now) }
     }
 
@@ -150,6 +160,7 @@ impl ServerSelector {
             }
         }
         self.lagging.retain(|name, _| self.listed.contains_key(name));
+        self.gone.retain(|name| self.listed.contains_key(name));
     }
 
     fn server(&self, name: &MemberName) -> Option<Server> {
@@ -187,7 +198,8 @@ impl ServerSelector {
     fn select_replicas(&mut self, now: Millis) -> Vec<Server> {
         let standbys =
             self.reports.values().filter(|last| last.report.reads && !last.report.writes);
-        let standbys: Vec<&TrafficDocument> = standbys.map(|last| &last.report).collect();
+        let standbys = standbys.map(|last| &last.report);
+        let standbys = Vec::from_iter(standbys.filter(|it| !self.gone.contains(&it.name)));
         for report in &standbys {
             let Some(lag) = report.lag else { continue };
             if lag > self.limit.maximum {

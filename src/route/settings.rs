@@ -86,6 +86,15 @@ pub struct HaproxySettings {
     pub reads: Option<String>,
 }
 
+/// The end of the name of the backend that takes the readers while all replicas lag.
+pub const LAGGING_SUFFIX: &str = "_lagging";
+
+impl HaproxySettings {
+    pub fn lagging(&self) -> Option<String> {
+        self.reads.as_ref().map(|reads| format!("{reads}{LAGGING_SUFFIX}"))
+    }
+}
+
 /// Where HAProxy takes commands (`stats socket` with `level admin`).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RuntimeSocket {

@@ -81,6 +81,24 @@ impl Authority {
     /// # Errors
     /// OpenSSL has failed.
     pub fn issue(&self, hosts: &[String], days: u32, chain: &str) -> Result<String, SecretError> {
+        self.issue_for(ExtendedKeyUsage::new().server_auth().client_auth(), hosts, days, chain)
+    }
+
+    /// As [`Self::issue`], for a server that must not pass for a member when it connects.
+    ///
+    /// # Errors
+    /// OpenSSL has failed.
+    pub fn issue_for_server(&self, hosts: &[String], chain: &str) -> Result<String, SecretError> {
+        self.issue_for(ExtendedKeyUsage::new().server_auth(), hosts, DEFAULT_DAYS, chain)
+    }
+
+    fn issue_for(
+        &self,
+        usage: &ExtendedKeyUsage,
+        hosts: &[String],
+        days: u32,
+        chain: &str,
+    ) -> Result<String, SecretError> {
         let key = PKey::from_ec_key(EcKey::generate(&*curve()?)?)?;
         // libpq before release 15 finds an address only in the CN.
         let name = hosts.first().map_or("", String::as_str);
@@ -102,7 +120,7 @@ impl Authority {
             AuthorityKeyIdentifier::new().keyid(true).build(&context)?,
             BasicConstraints::new().critical().build()?,
             KeyUsage::new().critical().digital_signature().build()?,
-            ExtendedKeyUsage::new().server_auth().client_auth().build()?,
+            usage.build()?,
         ];
         extensions.into_iter().try_for_each(|extension| builder.append_extension(extension))?;
         builder.sign(&self.key, MessageDigest::sha256())?;

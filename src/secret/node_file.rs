@@ -1,8 +1,11 @@
 //! The configuration file of a node that has the cluster's secret.
 
 use crate::rotation::Progress;
-use crate::{ClusterSecret, Rotation, RotationKind, SecretError};
+use crate::{
+    Authority, ClusterSecret, DEFAULT_DAYS, Replacement, Rotation, RotationKind, SecretError,
+};
 use serde_json::Value;
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 /// The beginning of the comment that has the secret. Patroni ignores a comment, and so can read the file.
@@ -80,6 +83,28 @@ impl NodeFile {
     /// The certificate cannot be read.
     pub fn chain(&self) -> Result<String, SecretError> {
         crate::authority::to_pem(self.certificates()?.iter().skip(1))
+    }
+
+    /// Makes the node's certificate valid for these hosts too, and returns whether it was replaced. One of another
+    /// authority is left alone. Blocks on the file.
+    ///
+    /// # Errors
+    /// The certificate cannot be read or replaced.
+    pub fn add_hosts(&self, wanted: &[String]) -> Result<bool, SecretError> {
+        let authority = Authority::derive(&self.secret, &self.cluster)?;
+        let own = self.certificates()?.into_iter().next().filter(|own| authority.has_signed(own));
+        let (Some(own), Some((file, _))) = (own, self.tls_files()) else { return Ok(false) };
+        let present = hathi_tls::hosts(&own);
+        let plain =
+            |host: &String| host.parse::<IpAddr>().map_or(host.to_lowercase(), |it| it.to_string());
+        let is_missing = |host: &&String| !present.iter().any(|it| plain(it) == plain(host));
+        let hosts = Vec::from_iter(present.iter().chain(wanted.iter().filter(is_missing)).cloned());
+        if hosts == present {
+            return Ok(false);
+        }
+        Replacement::stage(file, &authority.issue(&hosts, DEFAULT_DAYS, &self.chain()?)?)?
+            .commit()?;
+        Ok(true)
     }
 
     pub(crate) fn certificates(&self) -> Result<Vec<openssl::x509::X509>, SecretError> {

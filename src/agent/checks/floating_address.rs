@@ -7,7 +7,8 @@
 //! The agent never changes an address. A standby that could not hold it comes last as a successor, so a false report of
 //! the router can change who is elected, but not whether a member is.
 
-use super::{Check, Delay, Outcome, Parts, Schedule};
+use super::{Check, Delay, Outcome, Parts, Schedule, client_connections};
+use futures::FutureExt;
 use hathi_api::Snapshot;
 use hathi_api::routes::health::serves_writes;
 use hathi_dcs::{Millis, Unfit, boottime};
@@ -39,7 +40,7 @@ const RECONNECT_MS: u64 = 300_000;
 const LINE_LIMIT: u64 = 1_024;
 const LINE_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The check of the configured address, the router's last status, and the task that reads it.
+/// The check of the configured address, the router's last status, and the tasks that follow it and the clients.
 #[derive(Default)]
 pub(super) struct FloatingAddress(
     Option<(AddressCheck, watch::Receiver<Option<RouterStatus>>, JoinSet<()>)>,
@@ -55,9 +56,13 @@ impl Check for FloatingAddress {
         }
         let Some(address) = configured else { return Schedule::Off };
         self.0.get_or_insert_with(|| {
-            let ((sender, router), mut reader) = (watch::channel(None), JoinSet::new());
-            reader.spawn(async move { follow_router(address, &sender).await });
-            (AddressCheck::new(address, parts.file.as_deref()), router, reader)
+            let ((sender, router), mut tasks) = (watch::channel(None), JoinSet::new());
+            tasks.spawn(async move { follow_router(address, &sender).await });
+            let (peers, snapshots) = (parts.peers.clone(), parts.snapshots.clone());
+            tasks.spawn(
+                client_connections::follow(address, peers, snapshots, router.clone()).map(drop),
+            );
+            (AddressCheck::new(address, parts.file.as_deref()), router, tasks)
         });
         Schedule::Timer(INTERVAL.as_secs() * 1000)
     }

@@ -13,9 +13,12 @@
 //! without an agent, judges the answers of all members together, or needs the operator's point of view.
 
 mod archive_recovery;
+mod balancer_names;
 mod certificates;
+mod client_connections;
 mod commit_wait;
 mod comparison;
+mod connection_limit;
 mod external_store;
 mod findings;
 mod floating_address;
@@ -123,9 +126,11 @@ pub fn start_local(parts: &Arc<Parts>, tasks: &Arc<BackgroundTasks>) {
 /// Starts the checks of an agent that has joined its cluster.
 pub fn start_of_member(parts: &Arc<Parts>, tasks: &Arc<BackgroundTasks>) {
     spawn(archive_recovery::Stall::default(), parts, tasks);
+    spawn(balancer_names::BalancerNames::default(), parts, tasks);
     spawn(certificates::Certificates::default(), parts, tasks);
     spawn(commit_wait::Waits::default(), parts, tasks);
     spawn(comparison::Comparison::resume(parts), parts, tasks);
+    spawn(connection_limit::ConnectionLimit, parts, tasks);
     spawn(external_store::ExternalStore::default(), parts, tasks);
     spawn(floating_address::FloatingAddress::default(), parts, tasks);
     spawn(idle_slots::IdleSlots, parts, tasks);

@@ -14,7 +14,7 @@ use hathi_model::profile::Profile;
 use hathi_pgclient::ping::{knock, probe_port};
 use hathi_postgres::PageLsnClient;
 use hathi_rest::citus::CitusEvent;
-use hathi_rest::client::{HttpAnswer, HttpClient, HttpError, endpoint};
+use hathi_rest::client::{HttpAnswer, HttpClient, HttpError, HttpStream, endpoint};
 use hathi_rest::cluster::host_and_port;
 use hathi_rest::heartbeat::parse_heartbeat;
 use hathi_rest::reply::RefusedSettings;
@@ -211,6 +211,16 @@ impl HttpPeers {
         let url = url.ok_or("the leader has no REST address")?;
         let answer = self.client().get(&url, by).await.map_err(|why| why.to_string())?;
         serde_json::from_slice(&answer.body).map_err(|_| format!("{url}: {}", answer.status))
+    }
+
+    /// Asks the holder of the floating address for the events of its client connections.
+    pub(crate) async fn open_connections(
+        &self,
+        api_url: &str,
+        by: Deadline,
+    ) -> Result<HttpStream, HttpError> {
+        let url = endpoint(api_url, "events?select=connections").unwrap_or_default();
+        self.client().open(&url, by).await
     }
 
     /// Tells a member that the name of this agent is taken. True: an agent has answered.

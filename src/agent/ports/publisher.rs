@@ -6,6 +6,7 @@ use hathi_api::{AgentMetrics, Snapshot};
 use hathi_config::LogControl;
 use hathi_dcs::{ClusterView, Dcs, Deadline, Freshness, Millis, Version, boottime};
 use hathi_ha::{DecisionLog, Events};
+use hathi_model::client_sessions::ConnectionUse;
 use hathi_model::decision::{DecisionEntry, Reason};
 use hathi_model::event::Event;
 use hathi_model::heartbeat::HeartbeatEvent;
@@ -175,48 +176,40 @@ impl Publisher {
         self.change(|snapshot| snapshot.stopping_at = Some(boottime()));
     }
 
-    /// Shows the configured values that PostgreSQL refuses.
-    pub fn set_refused_settings(&self, refusals: &[String]) {
+    /// Changes one field, and wakes the readers only if its value is new.
+    fn set<T: PartialEq>(&self, value: T, get: fn(&Snapshot) -> &T, set: fn(&mut Snapshot, T)) {
         self.snapshot.send_if_modified(|snapshot| {
-            let is_new = snapshot.refused_settings != refusals;
+            let is_new = *get(snapshot) != value;
             if is_new {
-                Arc::make_mut(snapshot).refused_settings = refusals.to_vec();
+                set(Arc::make_mut(snapshot), value);
             }
             is_new
         });
+    }
+
+    /// Shows the configured values that PostgreSQL refuses.
+    pub fn set_refused_settings(&self, refusals: &[String]) {
+        self.set(refusals.to_vec(), |it| &it.refused_settings, |it, new| it.refused_settings = new);
     }
 
     /// Shows the users whose configured password is not in force yet.
     pub fn set_awaited_passwords(&self, users: &[&'static str]) {
-        self.snapshot.send_if_modified(|snapshot| {
-            let is_new = snapshot.awaited_passwords != users;
-            if is_new {
-                Arc::make_mut(snapshot).awaited_passwords = users.to_vec();
-            }
-            is_new
-        });
+        self.set(users.to_vec(), |it| &it.awaited_passwords, |it, new| it.awaited_passwords = new);
     }
 
     /// Shows the addresses of the members of all Citus groups to the allowlist.
     pub fn set_citus_api_urls(&self, urls: BTreeSet<String>) {
-        self.snapshot.send_if_modified(|snapshot| {
-            let is_new = *snapshot.citus_api_urls != urls;
-            if is_new {
-                Arc::make_mut(snapshot).citus_api_urls = Arc::new(urls);
-            }
-            is_new
-        });
+        self.set(Arc::new(urls), |it| &it.citus_api_urls, |it, new| it.citus_api_urls = new);
     }
 
     /// Shows the ages of a primary's oldest IDs.
     pub fn set_counter_ages(&self, ages: Option<[CounterAge; 2]>) {
-        self.snapshot.send_if_modified(|snapshot| {
-            let is_new = snapshot.counter_ages != ages;
-            if is_new {
-                Arc::make_mut(snapshot).counter_ages = ages;
-            }
-            is_new
-        });
+        self.set(ages, |it| &it.counter_ages, |it, new| it.counter_ages = new);
+    }
+
+    /// Shows how many connections the clients have taken.
+    pub fn set_connection_use(&self, connections: Option<ConnectionUse>) {
+        self.set(connections, |it| &it.connection_use, |it, new| it.connection_use = new);
     }
 
     /// Wakes no reader unless the status changes.

@@ -115,6 +115,11 @@ impl CommandHandler {
                     crate::checks::read_profile(&self.postgres, &self.configuration, true);
                 let _ = reply.send(profile.await.map(|it| serde_json::json!(it)));
             }
+            AgentCommand::ShowTransactions { reply } => {
+                let old =
+                    self.postgres.monitor.old_transactions().await.map(|it| serde_json::json!(it));
+                let _ = reply.send(old.ok_or_else(|| "PostgreSQL does not answer".to_owned()));
+            }
             AgentCommand::Manual { request, reply } => {
                 let answer =
                     log_reasons("switchover or failover", self.change_leader(&request).await);

@@ -31,6 +31,11 @@ impl Caller {
         self.headers.get(http::header::UPGRADE).is_some_and(|offered| offered == protocol)
     }
 
+    /// True if the client runs on this machine.
+    pub fn is_local(&self) -> bool {
+        self.peer.as_ref().is_some_and(|peer| peer.is_local)
+    }
+
     /// Runs the access checks for a request that asks for more than an answer.
     ///
     /// # Errors

@@ -8,13 +8,14 @@
 //! ```
 //! `cluster` and `status` are sent at once and whenever they change. While nothing changes, a
 //! comment is sent as a keep-alive. `?select=traffic` asks for the events of
-//! [`traffic`] instead.
+//! [`traffic`] instead, and `?select=connections` for those of [`connections`].
 
 use crate::context::ApiContext;
 use crate::pausing_routers::Registration;
 use crate::render::response::{self, ExemptFromEviction, KEEP_ALIVE_INTERVAL, event};
 use crate::render::response_cache::{RenderedResponses, ResponseCache};
 use crate::routes::caller::{Caller, caller};
+use crate::routes::connections;
 use crate::routes::read_request::{ReadRequest, read_requests_under};
 use crate::routes::traffic::{self, TrafficCache, TrafficListener};
 use crate::snapshot::Snapshot;
@@ -74,8 +75,11 @@ async fn respond(
             let pauses_as = request.query.get("pauses").filter(|_| request.method == Method::GET);
             respond_to_router(context, traffic, pauses_as, caller).await
         }
+        Some("connections") => respond_to_member(context, caller).await,
         Some(other) => {
-            let text = format!("select={other} is unknown: traffic is expected, or no select");
+            let text = format!(
+                "select={other} is unknown: traffic or connections is expected, or no select"
+            );
             response::text(StatusCode::BAD_REQUEST, text)
         }
     }
@@ -90,6 +94,17 @@ async fn respond_to_page(context: &ApiContext, caller: &Caller) -> Response {
     if is_trusted {
         response.extensions_mut().insert(ExemptFromEviction::Trusted);
     }
+    response
+}
+
+/// The addresses of the clients are not for strangers.
+async fn respond_to_member(context: &ApiContext, caller: &Caller) -> Response {
+    if let Err(denial) = caller.authorize(context, "events").await {
+        return response::text(StatusCode::FORBIDDEN, denial.text());
+    }
+    let Some(place) = context.limits.routers.take(true) else { return too_many_listeners() };
+    let mut response = event_stream_response(connections::events(context, place));
+    response.extensions_mut().insert(ExemptFromEviction::Trusted);
     response
 }
 
@@ -115,7 +130,7 @@ async fn respond_to_router(
         Ok(registration) => (registration, None),
         Err(why) => (None, Some(format!("switchovers do not wait for this router: {why}"))),
     };
-    let listener = TrafficListener::new(context, traffic, place, registration);
+    let listener = TrafficListener::new(context, traffic, place, registration, caller.is_local());
     let mut response = event_stream_response(traffic::events(listener));
     let exemption =
         if is_trusted { ExemptFromEviction::Trusted } else { ExemptFromEviction::Stranger };

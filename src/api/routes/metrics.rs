@@ -10,6 +10,7 @@ use crate::routes::read_request::get;
 use hathi_dcs::{Millis, Role, State, Timeline, boottime, timestamp};
 use hathi_model::archive::ArchiveStatus;
 use hathi_model::backup::BackupStatus;
+use hathi_model::client_sessions::ConnectionUse;
 use hathi_model::cluster_settings::ClusterSettings;
 use hathi_model::fast_failover::check_armed;
 use hathi_model::problem::Problem;
@@ -41,6 +42,7 @@ pub fn routes(context: &ApiContext) -> BoxedFilter<(Response,)> {
         render_archive(rendered.snapshot.archive, &mut page);
         render_certificates(&rendered.snapshot.certificate_expiries, &mut page);
         render_wraparound(rendered.snapshot.counter_ages, &mut page);
+        render_connections(rendered.snapshot.connection_use, &mut page);
         render_problems(&rendered.snapshot.problems, &mut page);
         let help =
             "Hash of the dynamic configuration that this member has applied; 0 before the first.";
@@ -157,6 +159,14 @@ fn render_wraparound(ages: Option<[CounterAge; 2]>, page: &mut MetricsPage) {
     for CounterAge { counter, age, .. } in ages {
         page.series(name, &format!(",counter=\"{}\"", counter.as_str()), age);
     }
+}
+
+fn render_connections(connections: Option<ConnectionUse>, page: &mut MetricsPage) {
+    let Some(ConnectionUse { used, limit }) = connections else { return };
+    page.gauge("hathi_client_connections", "Sessions of clients on this server.", used);
+    let help =
+        "Number of sessions from which this server refuses clients without a reserved connection.";
+    page.gauge("hathi_client_connections_limit", help, limit);
 }
 
 /// Adds one series for each problem that lasts.

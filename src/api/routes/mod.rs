@@ -5,6 +5,7 @@
 pub mod caller;
 pub mod cluster;
 pub mod config;
+pub mod connections;
 pub mod decisions;
 pub mod events;
 pub mod failsafe;
@@ -53,7 +54,11 @@ const ROUTE_GROUPS: &[RouteGroup] = &[
     RouteGroup { reads: &["history"], writes: &[], routes: history::routes },
     RouteGroup { reads: &["decisions"], writes: &[], routes: decisions::routes },
     RouteGroup { reads: &["config"], writes: &[], routes: config::routes },
-    RouteGroup { reads: &["settings", "profile"], writes: &[], routes: settings::routes },
+    RouteGroup {
+        reads: &["settings", "profile", "transactions"],
+        writes: &[],
+        routes: settings::routes,
+    },
     RouteGroup { reads: &["failsafe"], writes: &[], routes: failsafe::routes },
     RouteGroup { reads: &["metrics"], writes: &[], routes: metrics::routes },
     RouteGroup {

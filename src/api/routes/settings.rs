@@ -1,6 +1,7 @@
 //! `GET /settings`: the values in force on this member, each with its origin.
 //! `POST /settings`: what this member's PostgreSQL refuses of a dynamic configuration; stores nothing.
 //! `GET /profile`: what a standby compares with its leader.
+//! `GET /transactions`: the work of clients that a stop of the server would destroy.
 //!
 //! The local file contains more than `/config` shows, so these requests pass the access checks of those that
 //! change something.
@@ -31,9 +32,13 @@ pub fn routes(context: &ApiContext) -> BoxedFilter<(Response,)> {
         let settings = read_route(context, method.clone(), "settings", |reply| {
             AgentCommand::ShowSettings { reply }
         });
-        let profile =
-            read_route(context, method, "profile", |reply| AgentCommand::ShowProfile { reply });
-        tree.or(settings).unify().or(profile).unify().boxed()
+        let profile = read_route(context, method.clone(), "profile", |reply| {
+            AgentCommand::ShowProfile { reply }
+        });
+        let transactions = read_route(context, method, "transactions", |reply| {
+            AgentCommand::ShowTransactions { reply }
+        });
+        tree.or(settings).unify().or(profile).unify().or(transactions).unify().boxed()
     })
 }
 

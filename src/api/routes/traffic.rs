@@ -12,6 +12,7 @@ use crate::pausing_routers::Registration;
 use crate::render::response::{KEEP_ALIVE_INTERVAL, event};
 use crate::render::response_cache::RenderedResponses;
 use crate::render::status_document::Positions;
+use crate::routes::connections::ConnectionList;
 use crate::routes::health::{HealthCheck, HealthInput, check};
 use crate::routes::read_request::Query;
 use crate::snapshot::Snapshot;
@@ -20,6 +21,7 @@ use futures::{Stream, stream};
 use hathi_dcs::{Lsn, Millis, Timeline, boottime};
 use hathi_ha::{CompletedHandover, HandoverMember};
 use hathi_rest::cluster::host_and_port;
+use hathi_rest::floating_address::LOST_EVENT;
 use hathi_rest::python_json;
 use hathi_rest::traffic::{
     CompletedSwitchover, ListedMember, SwitchoverMember, SwitchoverSteps, TrafficDocument,
@@ -104,7 +106,9 @@ fn document_without_lag(
     let (host, port) = host_and_port(&snapshot.settings.conn_url).unzip();
     let abandoned = snapshot.status.abandoned_timeline;
     let timeline = pg_status.timeline.map(|it| hathi_ha::shared_timeline(it, abandoned));
-    let members = snapshot.last_view.iter().flat_map(|view| &view.members).map(|member| {
+    // Before its first cycle a leader has no lease yet. With a view, its router would take it for deposed.
+    let view = snapshot.last_view.iter().filter(|_| !snapshot.status.line.is_empty());
+    let members = view.flat_map(|view| &view.members).map(|member| {
         let (host, port) = member.data.conn_url.as_deref().and_then(host_and_port).unzip();
         ListedMember { name: member.name.clone(), host, port, api_url: member.data.api_url.clone() }
     });
@@ -169,6 +173,9 @@ pub struct TrafficListener {
     cache: Arc<TrafficCache>,
     published: watch::Receiver<Arc<Snapshot>>,
     closing: watch::Receiver<bool>,
+    /// Only a router on this machine is told the addresses of clients.
+    is_local: bool,
+    lost: watch::Receiver<ConnectionList>,
     registration: Option<Registration>,
     last_sent: Option<Arc<TrafficEvent>>,
     completed: Option<Arc<CompletedHandover>>,
@@ -182,10 +189,14 @@ impl TrafficListener {
         cache: Arc<TrafficCache>,
         permit: OwnedSemaphorePermit,
         registration: Option<Registration>,
+        is_local: bool,
     ) -> Self {
         let published = context.responses.published();
         let completed = published.borrow().completed_handover.clone();
+        let lost = published.borrow().client_connections.lost.subscribe();
         Self {
+            is_local,
+            lost,
             context: context.clone(),
             cache,
             published,
@@ -204,8 +215,8 @@ impl TrafficListener {
             // Whatever is published from here on wakes the wait below.
             self.published.borrow_and_update();
             let now = boottime();
-            let (event, until) = self.cache.at(&self.context, now);
-            if let Some(events) = self.render_new_events(event) {
+            let (traffic, until) = self.cache.at(&self.context, now);
+            if let Some(events) = self.render_new_events(traffic) {
                 return Some(events);
             }
             let is_awaited = self.published.borrow().handover.is_some()
@@ -219,6 +230,11 @@ impl TrafficListener {
             tokio::select! {
                 changed = self.published.changed() => changed.ok()?,
                 _ = self.closing.changed() => return None,
+                Ok(()) = self.lost.changed(), if self.is_local => {
+                    let mut text = String::new();
+                    event(&mut text, LOST_EVENT, &serde_json::to_string(&*self.lost.borrow_and_update()).ok()?);
+                    return Some(text.into());
+                }
                 () = tokio::time::sleep(change.map_or(until_keep_alive, |change| change.min(until_keep_alive))) => {}
             }
         }

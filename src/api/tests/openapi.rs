@@ -64,6 +64,10 @@ pub async fn obedient(config: RestConfig, snapshot: Snapshot) -> Served {
                 AgentCommand::ShowSettings { reply } => {
                     let _ = reply.send(Ok(json!({"values": {}, "refused": []})));
                 }
+                AgentCommand::ShowTransactions { reply } => {
+                    let old = json!({"pid": 7, "role": "app", "database": "shop", "age_seconds": 65, "activity": "create index"});
+                    let _ = reply.send(Ok(json!([old])));
+                }
                 AgentCommand::ShowProfile { reply } => {
                     let _ = reply.send(Ok(json!(hathi_model::profile::Profile::default())));
                 }

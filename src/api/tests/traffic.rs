@@ -21,7 +21,8 @@ use tokio::time::timeout;
 
 const TRAFFIC: &str = "/events?select=traffic";
 
-fn known(snapshot: Snapshot) -> Snapshot {
+fn known(mut snapshot: Snapshot) -> Snapshot {
+    snapshot.status_mut().line = "no action".into();
     let conn_url = "postgres://10.0.0.1:5433/postgres".to_owned();
     let last_view = snapshot.view.as_ref().map(|(view, _)| view.clone());
     Snapshot { last_view, ..snapshot }.with_settings(|it| it.conn_url = conn_url)

@@ -305,6 +305,7 @@ async fn commands_reach_the_agent() {
                 | AgentCommand::ReadUpgradeBundle { .. }
                 | AgentCommand::ShowSettings { .. }
                 | AgentCommand::ShowProfile { .. }
+                | AgentCommand::ShowTransactions { .. }
                 | AgentCommand::Citus { .. }
                 | AgentCommand::Member { .. } => {
                     panic!("not asked for")

@@ -1,7 +1,7 @@
 //! The options of `hathi init`.
 
 use super::report::Report;
-use super::{SYSTEM_FILES, backup, plan, questions};
+use super::{SYSTEM_FILES, backup, balancer, plan, questions};
 use crate::cli::installation;
 use anyhow::{Context, ensure};
 use hathi_process::owner::{self, User};
@@ -13,7 +13,7 @@ pub struct InitArgs {
     /// Name of the cluster [default: main]
     #[arg(long, value_name = "NAME")]
     pub(super) cluster: Option<String>,
-    /// Address at which the other nodes reach this one [default: that of the host name]
+    /// Address at which the other nodes reach this one, or at which a balancer listens [default: that of the host name]
     #[arg(long, value_name = "HOST")]
     pub(super) address: Option<String>,
     /// Addresses of the other nodes; the list may include this one, so that it is the same on all
@@ -34,6 +34,12 @@ pub struct InitArgs {
     /// An unused IP address in the subnet of the nodes, which follows the primary; a node that joins must repeat the cluster's [default: none]
     #[arg(long, value_name = "ADDRESS|none")]
     pub(super) floating_address: Option<String>,
+    /// Run this balancer here for a cluster that runs, on a member or with --join on an application's machine; none removes it
+    #[arg(long, conflicts_with = "witness")]
+    pub(super) balancer: Option<balancer::Choice>,
+    /// Its port for writes; the next one is for reads [default: 5000]
+    #[arg(long, value_name = "PORT", requires = "balancer", value_parser = clap::value_parser!(u16).range(1024..65535))]
+    pub(super) balancer_port: Option<u16>,
     /// With three nodes or more: replace a dead primary without waiting for its lease; each commit then waits for one standby, or for two with five nodes [default: yes]
     #[arg(long, value_name = "yes|no")]
     pub(super) fast_failover: Option<String>,

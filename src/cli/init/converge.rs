@@ -29,8 +29,14 @@ pub fn is_set_up(file: &Path) -> bool {
     file.symlink_metadata().is_ok() && !is_unfinished
 }
 
-/// Compares the options with the node, and changes what can be changed while it runs.
 pub async fn run(args: &InitArgs, file: &Path) -> anyhow::Result<()> {
+    apply(args, file).await?;
+    args.report.print_unchanged(file);
+    Ok(())
+}
+
+/// Compares the options with the node, and changes what can be changed while it runs.
+pub async fn apply(args: &InitArgs, file: &Path) -> anyhow::Result<()> {
     let (report, shown) = (&args.report, file.display());
     let text = owner::read_to_string(file).with_context(|| shown.to_string())?;
     let document = hathi_config::parse_yaml(&shown.to_string(), &text)
@@ -87,7 +93,6 @@ pub async fn run(args: &InitArgs, file: &Path) -> anyhow::Result<()> {
             report.start_service(&floating_address::router_unit(file))?;
         }
     }
-    report.print_unchanged(file);
     Ok(())
 }
 

@@ -53,6 +53,8 @@ const FOREIGN_SETTINGS: [(&str, &str); 11] = [
 /// What a running member has told.
 pub struct Invitation {
     pub document: Value,
+    /// The member's file as it is.
+    text: String,
     /// The servers of the embedded store; with another store, the members with the addresses of their REST APIs.
     nodes: Vec<StoreServer>,
     /// The node is one of the first of a Citus group, and may create its data.
@@ -184,9 +186,10 @@ impl Invitation {
                 .is_some_and(|it| questions::is_plain_host(&it.host))
         });
         let shared_hosts = shared_hosts(&apis, &file.credentials()).await;
-        let NodeFile { document, secret, .. } = file;
+        let NodeFile { document, text, secret, .. } = file;
         Ok(Self {
             document,
+            text,
             nodes,
             is_new_group,
             is_lost_group,
@@ -198,6 +201,11 @@ impl Invitation {
             cluster,
             host: address.host,
         })
+    }
+
+    /// Returns the member's file, and the chain of its certificate.
+    pub fn into_file(self) -> anyhow::Result<(NodeFile, String)> {
+        Ok((NodeFile::parse(Path::new(&self.host), self.text)?, self.chain))
     }
 
     fn text(&self, pointer: &str) -> Option<&str> {

@@ -4,6 +4,7 @@
 mod adopt;
 mod args;
 mod backup;
+mod balancer;
 mod citus;
 mod converge;
 mod files;
@@ -71,6 +72,9 @@ pub fn run(args: &InitArgs) -> anyhow::Result<()> {
 }
 
 async fn initialize(args: &InitArgs) -> anyhow::Result<()> {
+    if let Some(choice) = args.balancer {
+        return balancer::run(args, choice).await;
+    }
     ensure!(
         !args.start || can_start(args),
         "--start needs root, systemd, the package's hathi@.service, no --file, and a --directory outside of /home, /usr and /etc; leave it out, and start the agent yourself"

@@ -240,7 +240,12 @@ impl NodePlan<'_> {
             None => self.nodes().chain(joining_later).map(|host| with_port(host, port)).collect(),
         };
         let authority = tls.map(|files| files.authority.to_string_lossy());
-        hathi_ctl::Driver::Libpq.connection_string(Some(superuser), &hosts, authority.as_deref())
+        hathi_ctl::Driver::Libpq.connection_string(
+            hathi_ctl::Target::Primary,
+            Some(superuser),
+            &hosts,
+            authority.as_deref(),
+        )
     }
 
     /// Returns the command with which another node joins through this one, when its agent runs.

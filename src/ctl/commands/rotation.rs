@@ -56,7 +56,7 @@ pub async fn run(
     }
     console.print_line(format!("{} has {}.", file.cluster, describe(kind)));
     console.print_line(format!(
-        "Give the passwords in {} to your own programs that use them, such as `hathi route`.",
+        "Give the passwords in {} to your own programs that use them, and run `hathi init --balancer` again for each PgBouncer.",
         path.display()
     ));
     for witness in witnesses(&view) {
@@ -67,7 +67,7 @@ pub async fn run(
     }
     if let Some((_, authority)) = file.tls_files().filter(|_| kind == RotationKind::Secret) {
         console.print_line(format!(
-            "Copy {} to your clients and balancers. Their old copy still works, but it also trusts certificates made with the old secret.",
+            "Then copy {} to your clients and balancers. Their old copy still works, but it also trusts certificates made with the old secret.",
             authority.display()
         ));
     }

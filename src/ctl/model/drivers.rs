@@ -16,11 +16,21 @@ pub enum Driver {
     TokioPostgres,
 }
 
+/// The server that a client wants among those of its string.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Target {
+    Primary,
+    Standby,
+    /// A balancer has chosen already.
+    Any,
+}
+
 impl Driver {
-    /// Returns a URI that finds the primary among `servers`, each of which is `HOST:PORT`. `authority` is the file with
+    /// Returns a URI that finds the target among `servers`, each of which is `HOST:PORT`. `authority` is the file with
     /// which the client verifies them.
     pub fn connection_string(
         self,
+        target: Target,
         user: Option<&str>,
         servers: &[String],
         authority: Option<&str>,
@@ -45,9 +55,15 @@ impl Driver {
             Some(_) if self == Self::TokioPostgres => "&sslmode=require".to_owned(),
             Some(file) => format!("&sslmode=verify-full&sslrootcert={file}"),
         };
-        let (scheme, target) = match self {
-            Self::Pgjdbc => ("jdbc:postgresql", "targetServerType=primary"),
-            _ => ("postgresql", "target_session_attrs=read-write"),
+        let scheme = if self == Self::Pgjdbc { "jdbc:postgresql" } else { "postgresql" };
+        let target = match (self, target) {
+            (Self::Pgjdbc, Target::Primary) => "targetServerType=primary",
+            (Self::Pgjdbc, Target::Standby) => "targetServerType=preferSecondary",
+            (Self::Pgjdbc, Target::Any) => "targetServerType=any",
+            (_, Target::Primary) => "target_session_attrs=read-write",
+            (Self::TokioPostgres, Target::Standby) => "target_session_attrs=read-only",
+            (_, Target::Standby) => "target_session_attrs=prefer-standby",
+            (_, Target::Any) => "target_session_attrs=any",
         };
         // The name may come from a file of the agent's user, and root runs the command.
         let user =
@@ -58,19 +74,16 @@ impl Driver {
     /// Returns what the string cannot do. `is_list`: it has several servers.
     pub(crate) fn limitation(self, is_list: bool) -> Option<&'static str> {
         Some(match self {
-            Self::Libpq => return None,
             Self::Pgjdbc => {
                 "socketTimeout also ends a query that is silent for 60 s; set it above your longest one. With TLS 1.3, the error comes only after twice that time."
             }
-            Self::Pgx => {
-                "No option of pgx ends a session with a dead machine: give each query a context with a deadline, or use a balancer with the router."
+            Self::Pgx if is_list => {
+                "No option of pgx ends a session with a dead machine: give each query a context with a deadline, or use a balancer on its own machine."
             }
             Self::Asyncpg if is_list => {
-                "asyncpg does not get past a dead machine in this list: only a floating address or a balancer with the router helps there."
+                "asyncpg does not get past a dead machine in this list: only a floating address or a balancer on its own machine helps there."
             }
-            Self::Asyncpg => {
-                "Pass timeout and command_timeout to asyncpg, or it waits for the answer of a dead machine."
-            }
+            Self::Libpq | Self::Pgx | Self::Asyncpg => return None,
             Self::TokioPostgres => {
                 "tokio-postgres reads no certificate from the string: with TLS, give the authority to its connector."
             }

@@ -5,6 +5,7 @@
 //! ```
 //! Whether a member can take over is judged by the rule that the leader uses.
 
+mod lost_work;
 pub mod restart_order;
 mod write_stop;
 
@@ -56,6 +57,15 @@ impl<'a> PlannedOperation<'a> {
             }
         }
     }
+
+    /// Returns the members whose sessions end. A standby keeps them when it is promoted or follows another leader.
+    fn disconnected_members(self, view: &'a ClusterView) -> Vec<&'a Member> {
+        match self {
+            Self::Restart(members) => members.to_vec(),
+            Self::LeaderChange(_) | Self::ClusterDemotion => Vec::from_iter(view.leader_member()),
+            Self::ClusterPromotion => Vec::new(),
+        }
+    }
 }
 
 /// Names the backup that runs on one of these members, also for scripts.
@@ -97,7 +107,7 @@ pub async fn print_plan(
     }
 }
 
-/// Returns the plan for people without printing it; nothing for a restart that no commit waits for.
+/// Returns the plan for people without printing it; nothing for a restart that costs no client much.
 pub async fn lines(
     context: &Context<'_>,
     view: &ClusterView,
@@ -106,20 +116,24 @@ pub async fn lines(
     build_plan(context, view, operation).await.map(|plan| plan.lines()).unwrap_or_default()
 }
 
-/// Asks all members and makes the plan. `None`: a restart that no commit waits for.
+/// Asks all members and makes the plan. `None`: a restart that costs no client much.
 async fn build_plan(
     context: &Context<'_>,
     view: &ClusterView,
     operation: PlannedOperation<'_>,
 ) -> Option<Plan> {
-    if let PlannedOperation::Restart(members) = operation
-        && !members.iter().any(|member| stops_commits(view, member))
-    {
-        return None;
-    }
+    let stops_no_commit = matches!(operation, PlannedOperation::Restart(members)
+        if !members.iter().any(|member| stops_commits(view, member)));
+    let (asked, disconnected) =
+        (view.members.iter().filter(|_| !stops_no_commit), operation.disconnected_members(view));
     let questions = Questions::Decisions(Some(REQUEST_TIMEOUT));
-    let report = ClusterReport::collect(&context.members, view, &view.members, questions).await;
-    Some(Plan::new(view, operation, &report.members))
+    let (report, lost_transactions) = tokio::join!(
+        ClusterReport::collect(&context.members, view, asked, questions),
+        lost_work::find(context, &disconnected)
+    );
+    let is_worth_telling = !stops_no_commit || !lost_transactions.is_empty();
+    is_worth_telling
+        .then(|| Plan { lost_transactions, ..Plan::new(view, operation, &report.members) })
 }
 
 /// True if commits may have to wait while this member is away.
@@ -176,6 +190,8 @@ struct Plan {
     /// True if the leader does not answer, so that the two lists above are unknown.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     is_leader_silent: bool,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    lost_transactions: Vec<lost_work::LostTransaction>,
     /// Seconds for which the last operations of this kind stopped writes here, the newest first.
     earlier_write_stops: Vec<f64>,
 }
@@ -195,6 +211,7 @@ impl Plan {
             unknown_slots: status.map(|it| it.unknown_slots.clone()).unwrap_or_default(),
             other_receivers: status.map(|it| other_receivers(view, it)).unwrap_or_default(),
             is_leader_silent: leader.is_some() && status.is_none(),
+            lost_transactions: Vec::new(),
             earlier_write_stops: Vec::new(),
         };
         let logs: Vec<_> =
@@ -224,7 +241,7 @@ impl Plan {
                 if leader.is_some_and(is_restarted) {
                     plan.earlier_write_stops = write_stop::of_restarts(&logs);
                 } else {
-                    plan.leader = None;
+                    (plan.leader, plan.is_leader_silent) = (None, false);
                 }
             }
         }
@@ -308,6 +325,7 @@ impl Plan {
                 "{leader} does not answer, so its slots that are not declared and its connections for replication are unknown"
             ));
         }
+        lost_work::lines(&self.lost_transactions).for_each(&mut add);
         if let Some(line) = self.write_stop() {
             add(line);
         }

@@ -237,6 +237,12 @@ settings! {
                 "seconds, with fractions | | at once | The time that a switchover waits for \
                  [routers](../balancers.md) that pause their clients, at most 10. | no such key.";
         }
+        /// The port for writes of each balancer, by its host.
+        balancers: BTreeMap<String, u16> = balancers {
+            "balancers" = Map::new() =>
+                "mapping of hosts to ports | | at once | The [balancers](../balancers.md) of `hathi init`, for \
+                 `hathi ctl dsn` and the members' certificates. | no such key.";
+        }
         /// Milliseconds that a planned stop of the primary waits for what is behind; 0: it does not wait.
         catch_up_timeout_ms: u64 = milliseconds(0..=3_600_000) {
             "catch_up_timeout" = 45 =>

@@ -54,6 +54,22 @@ pub(super) fn names(setting: &Setting<'_>) -> Vec<String> {
     setting.entry.texts()
 }
 
+/// Reads hosts with their ports. A host goes into certificates and connection strings, and the next port is for reads.
+pub(super) fn balancers(setting: &Setting<'_>) -> BTreeMap<String, u16> {
+    let read = |host: String| {
+        let entry = setting.entry.get(&host);
+        let port = entry.port()?;
+        let is_name = !host.is_empty()
+            && host.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c));
+        let is_usable = (is_name || host.parse::<std::net::IpAddr>().is_ok()) && port < u16::MAX;
+        if !is_usable {
+            entry.fail("is not a host name or an IP address with a port below 65535");
+        }
+        is_usable.then_some((host, port))
+    };
+    setting.entry.map().into_iter().filter_map(|(host, _)| read(host)).collect()
+}
+
 /// Reads one of these words.
 pub(super) fn word<T: Copy + Default>(words: &[(&str, T)], setting: &Setting<'_>) -> T {
     setting.read(|entry| entry.word(words))

@@ -1,13 +1,17 @@
 //! The configuration of HAProxy.
 
-use super::{Cluster, Member};
+use super::{Cluster, Listener, Member};
 use crate::haproxy::server_name;
-use crate::settings::RuntimeSocket;
+use crate::settings::{LAGGING_SUFFIX, LagLimit, RuntimeSocket};
 use std::fmt::Write;
 use std::net::IpAddr;
 
 /// Servers without an address, which the router gives to members that join later.
 const SPARE_SERVERS: u32 = 3;
+/// Their number in a file that names no member.
+const MAX_MEMBERS: u32 = 32;
+/// The name of the runtime socket in [`Listener::sockets`].
+pub const RUNTIME_SOCKET: &str = "admin.sock";
 
 /// The time limits and the rhythm of the checks, for each configuration of HAProxy that hathi writes. A silent agent
 /// gets more than the 10 s for which its replacement may keep a check waiting.
@@ -46,10 +50,13 @@ pub(super) fn configuration(cluster: &Cluster) -> String {
     let (scope, file) = (&cluster.scope, cluster.router_file_comment("#", "haproxy"));
     let names = cluster.members.iter().filter(|member| !has_address(member));
     let resolvers = if names.count() > 0 { RESOLVERS } else { "" };
-    let members = server_lines(cluster);
-    let servers = format!("{members}{}", spare_server_lines(cluster));
+    let mut servers = server_lines(cluster);
+    // New members usually have the ports of the others.
+    if let Some(model) = cluster.members.first() {
+        servers += &spare_servers(SPARE_SERVERS, model.server.port, &check_options(cluster, model));
+    }
     let limit = cluster.settings.as_ref().map(|settings| settings.replicas).unwrap_or_default();
-    let (lag, rise) = (limit.maximum, (limit.return_after_ms / 500).max(1));
+    let sections = sections([(&writes, "*:5000"), (&reads, "*:5001")], &servers, limit);
     format!(
         "\
 # HAProxy for the PostgreSQL cluster {scope}: port 5000 leads to the server that accepts writes, port 5001 to
@@ -61,18 +68,64 @@ global
     user haproxy
     group haproxy
     log /dev/log local0 notice
-    # `hathi route` sends its commands here, and needs the level admin for them.
+{}{resolvers}
+{sections}",
+        global_lines(&socket)
+    )
+}
+
+/// Returns the file of `hathi init --balancer`. It names no member, so HAProxy keeps running when they change.
+pub fn for_listener(listener: &Listener) -> String {
+    let Listener { writes, reads, networks, authority, sockets } = listener;
+    let tls = authority
+        .as_ref()
+        .map(|file| format!(" check-ssl verify required ca-file {}", file.display()));
+    // The router sets both ports.
+    let servers =
+        spare_servers(MAX_MEMBERS, 5432, &format!("check port 8008{}", tls.unwrap_or_default()));
+    let admitted =
+        String::from_iter(networks.iter().map(|it| format!("\n    acl admitted src {it}")));
+    // The members see only the address of this machine.
+    let bind =
+        |address| format!("{address}{admitted}\n    tcp-request connection reject unless admitted");
+    format!(
+        "global\n    log stderr format short local0 notice\n{}\n{}",
+        global_lines(&format!("{}/{RUNTIME_SOCKET} mode 600", sockets.display())),
+        sections(
+            [("writes", &bind(writes)), ("reads", &bind(reads))],
+            &servers,
+            LagLimit::default()
+        )
+    )
+}
+
+fn global_lines(socket: &str) -> String {
+    format!(
+        "    # `hathi route` sends its commands here, and needs the level admin for them.
     stats socket {socket} level admin
     stats timeout 1h
     # Each server counts as up until its first check.
     max-spread-checks 100ms
-{resolvers}
+"
+    )
+}
+
+/// Takes the name and the address of the section for writes, and of that for reads.
+fn sections(
+    [(writes, for_writes), (reads, for_reads)]: [(&str, &str); 2],
+    servers: &str,
+    limit: LagLimit,
+) -> String {
+    let (lag, rise) = (limit.maximum, (limit.return_after_ms / 500).max(1));
+    let lagging = format!("{reads}{LAGGING_SUFFIX}");
+    format!(
+        "\
 defaults
     mode tcp
     log global
 {HAPROXY_TIMING}
 listen {writes}
-    bind *:5000
+    bind {for_writes}
     default-server on-marked-down shutdown-sessions
     option httpchk OPTIONS /primary
     http-check expect status 200
@@ -80,20 +133,21 @@ listen {writes}
     server none 127.0.0.1:1 backup
 
 listen {reads}
-    bind *:5001
+    bind {for_reads}
     balance leastconn
     # A replica that lags more gets no new clients, until {rise} checks in a row have found it close again.
     option httpchk OPTIONS /replica?lag={lag}
     http-check expect status 200
     default-server fastinter 500ms fall 3 rise {rise}
-    # Old rows are better than none.
-    use_backend {reads}_lagging if {{ nbsrv({reads}) eq 0 }}
+    # Old rows are better than none, and so are those of the primary.
+    use_backend {lagging} if {{ nbsrv({reads}) eq 0 }} {{ nbsrv({lagging}) gt 0 }}
+    use_backend {writes} if {{ nbsrv({reads}) eq 0 }}
 {servers}
-backend {reads}_lagging
+backend {lagging}
     balance leastconn
     option httpchk OPTIONS /replica
     http-check expect status 200
-{members}"
+{servers}"
     )
 }
 
@@ -122,18 +176,11 @@ fn server_lines(cluster: &Cluster) -> String {
     lines
 }
 
-fn spare_server_lines(cluster: &Cluster) -> String {
-    let mut lines = String::new();
-    // New members usually have the ports of the others.
-    if let Some(model_member) = cluster.members.first() {
-        let (port, check) = (model_member.server.port, check_options(cluster, model_member));
-        let _ = writeln!(
-            lines,
-            "    # `hathi route` gives these to members that join later.\n    \
-             server-template spare 1-{SPARE_SERVERS} 0.0.0.0:{port} {check} disabled"
-        );
-    }
-    lines
+fn spare_servers(count: u32, port: u16, check: &str) -> String {
+    format!(
+        "    # `hathi route` gives these to members that have no server.\n    \
+         server-template spare 1-{count} 0.0.0.0:{port} {check} disabled\n"
+    )
 }
 
 fn has_address(member: &Member) -> bool {

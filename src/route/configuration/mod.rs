@@ -1,8 +1,8 @@
 //! `hathi route --config`: whole configurations of HAProxy and PgBouncer for a cluster, made from what its members
 //! answer.
 
-mod haproxy;
-mod pgbouncer;
+pub mod haproxy;
+pub mod pgbouncer;
 
 pub use haproxy::HAPROXY_TIMING;
 
@@ -16,7 +16,10 @@ use hathi_rest::client::{ClientSettings, HttpClient, SettingsError};
 use hathi_rest::cluster::ClusterDocument;
 use hathi_rest::traffic::ListedMember;
 use http::StatusCode;
-use std::path::Path;
+use ipnet::IpNet;
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -27,6 +30,19 @@ const RESPONSE_TIMEOUT_MS: u64 = 5_000;
 pub enum Balancer {
     Haproxy,
     Pgbouncer,
+}
+
+/// Where the balancer of `hathi init --balancer` listens, and for whom.
+#[derive(Debug)]
+pub struct Listener {
+    pub writes: SocketAddr,
+    pub reads: SocketAddr,
+    /// Those of the clients that it admits.
+    pub networks: BTreeSet<IpNet>,
+    /// The authority of the members' certificates; `None` without TLS.
+    pub authority: Option<PathBuf>,
+    /// The directory of its Unix sockets.
+    pub sockets: PathBuf,
 }
 
 /// Reason why there is no configuration: one line for the operator.

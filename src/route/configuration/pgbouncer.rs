@@ -1,7 +1,88 @@
 //! The configuration of PgBouncer.
 
-use super::Cluster;
+use super::{Cluster, Listener};
 use crate::settings::PgbouncerSettings;
+use std::net::SocketAddr;
+use std::path::Path;
+
+/// The settings that each configuration has.
+const POOLING: &str = "\
+;; A pause waits for the end of each transaction. With `session` it would wait for clients to disconnect, and a
+;; switchover would break their connections.
+pool_mode = transaction
+max_client_conn = 1000
+default_pool_size = 20
+;; JDBC sends it.
+ignore_startup_parameters = extra_float_digits
+
+;; After a refused connection PgBouncer lets all clients wait for so long, in seconds. The default is 15.
+server_login_retry = 0.1
+;; Servers that are gone without a word are noticed within these seconds. Do not add tcp_user_timeout, which also
+;; disconnects a healthy client that reads slowly. `hathi route` ends the transactions that wait for a dead machine.
+server_connect_timeout = 2
+tcp_keepidle = 5
+tcp_keepintvl = 1
+tcp_keepcnt = 5
+";
+/// The role with which PgBouncer looks up the password of a client.
+pub const AUTH_USER: &str = "hathi_pgbouncer";
+/// The columns of `pg_authid` that it reads.
+pub const AUTH_COLUMNS: &str = "rolname, rolpassword, rolcanlogin, rolvaliduntil";
+
+/// Returns the file of one PgBouncer of `hathi init --balancer`. The directory `files` has those of [`access_rules`] and
+/// [`user_list`], and with TLS its certificate.
+pub fn for_listener(
+    listener: &Listener,
+    address: SocketAddr,
+    databases: &Path,
+    files: &Path,
+) -> String {
+    let (host, port) = (address.ip(), address.port());
+    let [sockets, databases, files] = [&listener.sockets, databases, files].map(Path::display);
+    let tls = listener.authority.as_ref().map(|authority| {
+        format!(
+            "client_tls_sslmode = require\nclient_tls_cert_file = {files}/{CERTIFICATE}\nclient_tls_key_file = {files}/{CERTIFICATE}\n\
+             server_tls_sslmode = verify-ca\nserver_tls_ca_file = {}\n",
+            authority.display()
+        )
+    });
+    format!(
+        "\
+[databases]
+%include {databases}
+
+[pgbouncer]
+listen_addr = {host}
+listen_port = {port}
+unix_socket_dir = {sockets}
+admin_users = pgbouncer
+log_connections = 0
+log_disconnections = 0
+log_stats = 0
+
+auth_type = hba
+auth_hba_file = {files}/{ACCESS_RULES}
+auth_file = {files}/{USER_LIST}
+;; Each login asks the server, so a new role or password counts at once. The databases name the role for that.
+auth_query = SELECT rolname, rolpassword FROM pg_catalog.pg_authid WHERE rolname = $1 AND rolcanlogin AND (rolvaliduntil < now()) IS NOT TRUE
+{}
+{POOLING}",
+        tls.unwrap_or_default()
+    )
+}
+
+pub const ACCESS_RULES: &str = "pg_hba.conf";
+pub const USER_LIST: &str = "userlist.txt";
+pub const CERTIFICATE: &str = "server.pem";
+
+/// The members see only the address of this machine, so PgBouncer has to check that of a client. `md5` also accepts SCRAM.
+pub fn access_rules(listener: &Listener) -> String {
+    listener.networks.iter().map(|network| format!("host all all {network} md5\n")).collect()
+}
+
+pub fn user_list(password: &str) -> String {
+    format!("\"{AUTH_USER}\" \"{password}\"\n")
+}
 
 /// Returns the whole file.
 pub(super) fn configuration(cluster: &Cluster) -> String {
@@ -35,21 +116,7 @@ admin_users = {user}
 
 {tls}
 
-;; A pause waits for the end of each transaction. With `session` it would wait for clients to disconnect, and a
-;; switchover would break their connections.
-pool_mode = transaction
-max_client_conn = 1000
-default_pool_size = 20
-
-;; After a refused connection PgBouncer lets all clients wait for so long, in seconds. The default is 15.
-server_login_retry = 0.1
-;; Servers that are gone without a word are noticed within these seconds. Do not add tcp_user_timeout, which also
-;; disconnects a healthy client that reads slowly. `hathi route` ends the transactions that wait for a dead machine.
-server_connect_timeout = 2
-tcp_keepidle = 5
-tcp_keepintvl = 1
-tcp_keepcnt = 5
-"
+{POOLING}"
     )
 }
 

@@ -2,21 +2,24 @@
 //!
 //! ```text
 //!  /events of the own agent ─► Grant ─► plan ─► Step ─┬─► interface    the address, with a lifetime
-//!                                        ▲            └─► neighbours   announcements and probes
+//!                                        ▲            ├─► clients      resets and prompts
+//!                                        │            └─► neighbours   announcements and probes
 //!                                        └── another machine has the address ──┘
 //! ```
 //! The kernel is the fence: the address ends before the lease, unless this process renews it. So nothing is undone when
 //! the router ends, and the next router finds the address in place.
 //! The agent reports the end of the lease on the machine's own clock, so a delayed report cannot extend the address.
 
+mod clients;
 mod interface;
 mod neighbours;
 mod plan;
 mod status_socket;
 
 use crate::api_url::ApiUrl;
-use crate::member::{LocalAgent, MemberFollower, MemberUpdate};
+use crate::member::{LocalAgent, MemberFollower, MemberUpdate, News};
 use crate::members::new_client;
+use clients::Clients;
 use futures::StreamExt;
 use futures::future::BoxFuture;
 use hathi_config::Ctl;
@@ -146,7 +149,8 @@ pub(crate) async fn drive(settings: FloatingSettings, mut shutdown: watch::Recei
         Err(why) => return tracing::error!("timer: {why}"),
     };
     let mut status_socket = StatusSocket::open(settings.address);
-    let mut holder = Holder { address: settings.address, neighbours: None, error: None };
+    let clients = Clients::new(settings.address);
+    let mut holder = Holder { address: settings.address, clients, neighbours: None, error: None };
     let mut plan = Plan::default();
     let mut removals = interface::watch_removals(settings.address);
     let (sender, mut updates) = mpsc::channel(1);
@@ -174,9 +178,14 @@ pub(crate) async fn drive(settings: FloatingSettings, mut shutdown: watch::Recei
             biased;
             _ = shutdown.changed() => return,
             () = &mut follower => return,
-            Some(MemberUpdate { report, .. }) = updates.recv() => {
+            Some(MemberUpdate { news, .. }) = updates.recv() => {
+                match news {
+                    News::Report(report) => last_report = Some(report),
+                    News::Unchanged => {}
+                    News::LostConnections(lost) => holder.clients.prompt(lost),
+                    News::Gone => continue,
+                }
                 heard_at = boottime();
-                last_report = report.or(last_report);
                 let grant = last_report.as_ref().and_then(|report| Grant::of(report, heard_at));
                 grant.map(|grant| plan.record_grant(grant, heard_at)).unwrap_or_default()
             }
@@ -213,9 +222,8 @@ fn follow(
             // The address follows the agent on this machine, whatever its group is.
             let (group, pauses_as) = (None, None);
             let local = ctl.cacert.map(|authority| LocalAgent { address, authority });
-            Box::pin(
-                MemberFollower { url, client, local, scope, group, pauses_as, updates }.follow(),
-            )
+            let follower = MemberFollower { url, client, local, scope, group, pauses_as, updates };
+            Box::pin(follower.follow())
         }
         Err(why) => {
             tracing::error!("{url} is not followed: {why}");
@@ -232,6 +240,7 @@ fn modification_times(ctl: &Ctl) -> [Option<SystemTime>; 3] {
 /// Carries out the steps of the plan.
 struct Holder {
     address: IpAddr,
+    clients: Clients,
     /// Open while the kernel has accepted the address, so that a standby's router hears nothing.
     neighbours: Option<Neighbours>,
     /// The reason for which the last steps have failed.
@@ -284,9 +293,13 @@ impl Holder {
             }
             (Step::Release, _) => {
                 let was_held = self.neighbours.take().is_some();
-                if interface::release(address).await.map_err(failed("it cannot be removed"))?
-                    || was_held
-                {
+                self.clients.reset_all().await;
+                let was_removed =
+                    interface::release(address).await.map_err(failed("it cannot be removed"))?;
+                // These clients have connected in between, and no reset reaches them any more.
+                let late = self.clients.reset_all().await;
+                self.clients.prompt(late);
+                if was_removed || was_held {
                     tracing::info!("gave up the floating address {address}");
                 }
             }

@@ -14,9 +14,6 @@ const EXPIRY_DELAY_MS: u64 = 250;
 const ASSUMED_LEASE_MS: u64 = 8_000;
 /// Shortest time in milliseconds after which the address is renewed for the same lease.
 const MIN_RENEWAL_INTERVAL_MS: u64 = 500;
-/// Time in milliseconds in which a server that begins to stop can still tell its clients. A client that waits for an
-/// answer would otherwise wait for ever.
-const FAREWELL_MS: u64 = 250;
 /// Intervals of the probes in milliseconds: while an earlier holder may still have the address, and after that.
 const CONTESTED_INTERVAL_MS: u64 = 1_000;
 const SETTLED_INTERVAL_MS: u64 = 10_000;
@@ -64,7 +61,7 @@ impl Grant {
 pub enum Step {
     /// Adds the address, or renews it, with the [`lifetime`] for this lease.
     Hold { lease_until: Millis },
-    /// Removes the address, if the machine has it.
+    /// Ends the connections of the address and removes it, if the machine has it.
     Release,
     /// Tells the neighbours that the address is here.
     Announce,
@@ -121,8 +118,7 @@ impl Plan {
             tenure.announce_at.get_or_insert(now.plus(ANNOUNCEMENT_DELAY_MS));
         }
         self.confirmed_at = now;
-        let before = self.grant.replace(grant);
-        if before == Some(grant) {
+        if self.grant.replace(grant) == Some(grant) {
             return Vec::new();
         }
         let tenure = self.tenure.as_mut().filter(|tenure| now < tenure.release_at);
@@ -148,10 +144,6 @@ impl Plan {
             }
             (Grant::Keep { lease_until }, Some(tenure)) => tenure.renew(lease_until, now),
             (Grant::Take { .. }, _) | (Grant::Keep { .. }, None) => Vec::new(),
-            (Grant::Nothing, Some(tenure)) if matches!(before, Some(Grant::Take { .. })) => {
-                tenure.release_at = tenure.release_at.min(now.plus(FAREWELL_MS));
-                Vec::new()
-            }
             (Grant::Nothing, _) => {
                 self.tenure = None;
                 vec![Step::Release]

@@ -86,14 +86,7 @@ fn the_address_follows_the_reports() {
     assert_eq!(switchover.due_at(), None);
 
     let mut cut_off = holding();
-    assert_eq!(cut_off.record_grant(Grant::Nothing, Millis(50)), []);
-    assert_eq!(times_of(Step::Announce, &mut cut_off, 299), [0; 0]);
-    assert_eq!(times_of(Step::Release, &mut cut_off, 60_000), [300]);
-
-    let mut restarted_agent = holding();
-    restarted_agent.record_grant(Grant::Nothing, Millis(50));
-    assert_eq!(restarted_agent.record_grant(take(29_000), Millis(200)), [hold(29_000)]);
-    assert_eq!(times_of(Step::Release, &mut restarted_agent, 60_000), [28_750]);
+    assert_eq!(cut_off.record_grant(Grant::Nothing, Millis(50)), [Step::Release]);
 }
 
 #[test]

@@ -110,7 +110,7 @@ fn status(members: &[Member], primary: Option<&str>) -> Arc<ClusterStatus> {
         primary: all.iter().find(is_primary).cloned(),
         replicas: all.iter().filter(|server| !is_primary(server)).cloned().collect(),
         members: all,
-        switchover: None,
+        ..ClusterStatus::default()
     })
 }
 

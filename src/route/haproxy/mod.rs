@@ -18,8 +18,9 @@ pub use plan::server_name;
 use super::cluster_status::ClusterStatus;
 use super::settings::{HaproxySettings, RuntimeSocket};
 use addresses::Addresses;
-use hathi_dcs::{Deadline, Millis, boottime};
+use hathi_dcs::{Deadline, MemberName, Millis, boottime};
 use plan::{Command, Phase};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -60,6 +61,8 @@ struct SocketDriver {
     applied: Option<AppliedStatus>,
     /// Until when checks may be under way that are older than the last change.
     changing_until: Millis,
+    /// The members that are gone, and whose sessions have been ended.
+    ended: BTreeSet<MemberName>,
     /// The last problem, so that each is logged once.
     problem: Option<String>,
 }
@@ -79,6 +82,7 @@ impl SocketDriver {
             addresses: Addresses::default(),
             applied: None,
             changing_until: Millis(0),
+            ended: BTreeSet::new(),
             problem: None,
         }
     }
@@ -89,6 +93,9 @@ impl SocketDriver {
             let cluster = status.borrow_and_update().clone();
             if cluster.is_known {
                 self.synchronize_and_log(&cluster, &status).await;
+            }
+            if let Err(why) = self.end_sessions(&cluster).await {
+                tracing::debug!("HAProxy at {}: {why}", self.socket);
             }
             let is_quick = self.problem.is_none() && boottime() < self.changing_until;
             let pause = if is_quick { QUICK_SYNC_INTERVAL } else { SYNC_INTERVAL };
@@ -106,6 +113,24 @@ impl SocketDriver {
                 }
             }
         }
+    }
+
+    /// Ends the sessions on the members that are gone, once. That needs no knowledge of the rest of the cluster.
+    async fn end_sessions(&mut self, cluster: &ClusterStatus) -> Result<(), String> {
+        let gone = Vec::from_iter(cluster.gone.difference(&self.ended));
+        if !gone.is_empty() {
+            let (view, members) = (self.read_view().await?, &cluster.members);
+            let commands = plan::commands_for_gone(&view, &gone, members, &self.addresses);
+            self.send_commands(&Vec::from_iter(commands.iter().flat_map(Command::lines))).await?;
+            for member in gone {
+                tracing::warn!(
+                    "HAProxy at {}: {member} does not react; its sessions are ended",
+                    self.socket
+                );
+            }
+        }
+        self.ended.clone_from(&cluster.gone);
+        Ok(())
     }
 
     /// Compares HAProxy with the cluster, and tells it what is missing.
@@ -191,9 +216,13 @@ impl SocketDriver {
 
     async fn read_view(&self) -> Result<HaproxyView, String> {
         let backends = [&self.settings.writes, &self.settings.reads];
-        let response =
-            self.send_commands(&view::show_commands(backends.into_iter().flatten())).await?;
-        HaproxyView::parse(&response).map_err(|why| {
+        let lagging = self.settings.lagging();
+        let commands = view::show_commands(backends.into_iter().flatten().chain(&lagging));
+        let response = self.send_commands(&commands).await?;
+        // A user's configuration need not have the last one.
+        let required =
+            response.trim_end().strip_suffix("Can't find backend.").filter(|_| lagging.is_some());
+        HaproxyView::parse(required.unwrap_or(&response)).map_err(|why| {
             if !why.starts_with("Can't find") {
                 return why;
             }

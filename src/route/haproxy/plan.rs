@@ -117,9 +117,24 @@ pub fn commands(
     let (writes, reads) = (servers(settings.writes.as_deref()), servers(settings.reads.as_deref()));
     let mut commands = write_backend_commands(&writes, cluster, phase);
     commands.extend(read_backend_commands(&reads, cluster, before));
-    commands.extend(spare_commands(&writes, cluster, addresses));
-    commands.extend(spare_commands(&reads, cluster, addresses));
+    for backend in [writes, reads, servers(settings.lagging().as_deref())] {
+        commands.extend(spare_commands(&backend, cluster, addresses));
+    }
     commands
+}
+
+/// Returns the commands that end every session on these members, in each backend.
+pub fn commands_for_gone(
+    view: &HaproxyView,
+    gone: &[&MemberName],
+    members: &[Server],
+    addresses: &Addresses,
+) -> Vec<Command> {
+    let is_gone = |server: &&BackendServer| {
+        member_of(server, members, addresses).is_some_and(|member| gone.contains(&member))
+    };
+    let servers = view.servers.iter().filter(is_gone).filter(|server| server.is_managed());
+    servers.map(ServerId::of).map(Command::Down).collect()
 }
 
 /// Returns the primary if no server of the backend for writes leads to it. Then clients that write have no server.
@@ -164,8 +179,8 @@ fn write_backend_commands(
 
 /// Returns the changes in the backend for reads: a new replica goes up at once.
 ///
-/// HAProxy's checks alone take one out. They may have another limit for the lag or none, or allow the primary: what the
-/// router takes out they would put back a moment later, without its sessions.
+/// HAProxy's checks alone take out one that runs. They may have another limit for the lag or none, or allow the primary:
+/// what the router takes out they would put back a moment later, without its sessions.
 fn read_backend_commands(
     servers: &[MappedServer<'_>],
     cluster: &ClusterStatus,

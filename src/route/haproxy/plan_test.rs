@@ -23,7 +23,7 @@ fn status(primary: &str, replicas: &str) -> ClusterStatus {
         primary: (primary != "-").then(|| member(primary)),
         replicas: list(replicas),
         members: list("abc"),
-        switchover: None,
+        ..ClusterStatus::default()
     }
 }
 
@@ -84,6 +84,14 @@ fn one_server_at_most_gets_writes() {
             assert_eq!(planned(&view, &unknown, None, phase), "", "{up}, {primary}, {phase:?}");
         }
     }
+}
+
+#[test]
+fn a_member_that_is_gone_loses_its_sessions_in_each_backend() {
+    let (view, gone) = (view("a", "c"), MemberName::from("b"));
+    let commands = commands_for_gone(&view, &[&gone], &list("abc"), &Addresses::default());
+    let commands = Vec::from_iter(commands.iter().map(Command::to_string));
+    assert_eq!(commands, ["w/b down", "r/b down"]);
 }
 
 #[test]

@@ -22,7 +22,7 @@ use client_action::ClientAction;
 use console::{Console, Row};
 use databases_file::MARKER;
 use futures::future::{BoxFuture, FutureExt, OptionFuture, try_join_all};
-use hathi_dcs::{Deadline, boottime};
+use hathi_dcs::{Deadline, MemberName, boottime};
 use hathi_pgclient::session::{SqlError, identifier};
 use pause_limit::{PauseLimiter, PauseOrder, SpawnLimiter, sleep_until, spawn_limiter_process};
 use pause_record::PauseRecord;
@@ -66,8 +66,10 @@ struct Driver {
     reported_switchover: Option<String>,
     /// What PgBouncer has loaded, and the server for writes in it. `None`: that has to be done (again).
     loaded_text: Option<String>,
-    /// A server accepted writes since this router started.
-    has_served: bool,
+    /// The last server that accepted writes since this router started.
+    served: Option<MemberName>,
+    /// The members that are gone, and whose transactions have been ended.
+    ended: BTreeSet<MemberName>,
     /// The operator's `server_login_retry`, and when it applies again.
     login_retry: Option<(String, Deadline)>,
     /// The last problem, so that each is logged once.
@@ -97,7 +99,8 @@ impl Driver {
             is_pause_spent: false,
             reported_switchover: None,
             loaded_text: None,
-            has_served: false,
+            served: None,
+            ended: BTreeSet::new(),
             login_retry: None,
             problem: None,
         }
@@ -177,9 +180,17 @@ impl Driver {
             ClientAction::Pause => {
                 self.loaded_text = None;
                 // A router that is started again and again would pause the clients each time.
-                if self.has_served { self.start_pause(cluster).await } else { Ok(()) }
+                if self.served.is_some() { self.start_pause(cluster).await } else { Ok(()) }
             }
-            ClientAction::Serve(primary) => self.route_clients(primary, &cluster.replicas).await,
+            ClientAction::Serve(primary) => {
+                self.route_clients(primary, &cluster.replicas).await?;
+                // Such a member may have left the file long before.
+                if !cluster.gone.is_subset(&self.ended) {
+                    self.kill_stuck_databases(primary, false).await?;
+                }
+                self.ended.clone_from(&cluster.gone);
+                Ok(())
+            }
         }
     }
 
@@ -274,15 +285,21 @@ impl Driver {
                 }
             });
         }
-        (self.loaded_text, self.has_served, self.is_pause_spent) = (None, true, false);
-        self.kill_stuck_databases().await?;
+        (self.loaded_text, self.is_pause_spent) = (None, false);
+        let has_changed =
+            self.served.replace(primary.name.clone()).is_some_and(|it| it != primary.name);
+        self.kill_stuck_databases(primary, has_changed).await?;
         self.loaded_text = Some(text);
         Ok(())
     }
 
     /// Closes the connections of each database in which a transaction waits for a dead machine.
-    async fn kill_stuck_databases(&mut self) -> Result<(), String> {
-        let databases = dead_servers::stuck_databases(&self.settings.admin).await;
+    async fn kill_stuck_databases(
+        &mut self,
+        primary: &Server,
+        has_changed: bool,
+    ) -> Result<(), String> {
+        let databases = dead_servers::stuck_databases(&self.settings, primary, has_changed).await;
         let databases = databases.map_err(|why| self.describe_error(&why))?;
         if databases.is_empty() {
             return Ok(());

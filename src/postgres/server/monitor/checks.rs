@@ -4,6 +4,7 @@ use crate::monitor::Monitor;
 use crate::sql::monitoring::LOCAL_COMMIT_VALUES;
 use crate::sql::remote::literal_list;
 use hathi_dcs::{Deadline, Lsn};
+use hathi_model::client_sessions::{ConnectionUse, OldTransaction};
 use hathi_model::observation::{ReplicationStatus, ServerStatus, SynchronousCommit};
 use hathi_model::opt_out::OptOut;
 use hathi_model::wraparound::{Counter, CounterAge, OldestId};
@@ -17,6 +18,20 @@ const QUERY_LIMIT_MS: u64 = 3_000;
 const WAITING_COMMITS: &str = "\
 SELECT concat_ws(' ', pid, backend_xid, query_start) AS id FROM pg_stat_get_activity(NULL)
 WHERE wait_event_type = 'IPC' AND wait_event = 'SyncRep'";
+
+/// PostgreSQL 16 has added `reserved_connections`.
+const CONNECTION_USE: &str = "\
+SELECT count(*) AS used, current_setting('max_connections')::int - current_setting('superuser_reserved_connections')::int
+ - coalesce(current_setting('reserved_connections', true)::int, 0) AS limit
+FROM pg_stat_get_activity(NULL) WHERE backend_type = 'client backend'";
+
+/// Lists the oldest transactions, except those that a client repeats within seconds.
+const OLD_TRANSACTIONS: &str = "\
+SET LOCAL lock_timeout = 20;
+SELECT pid, usename, datname, extract(epoch FROM now() - xact_start)::bigint AS age,
+ coalesce(CASE state WHEN 'active' THEN substring(query FROM '^[[:space:]]*((?:[[:alpha:]]+[[:>:]] *){1,3})') END, state) AS activity
+FROM pg_stat_activity WHERE backend_type = 'client backend' AND xact_start < now() - interval '5 s'
+ORDER BY xact_start LIMIT 1000";
 
 /// Reads the control file instead of `pg_database`, so that the monitoring session waits for no lock.
 const COUNTER_AGES: &str = "\
@@ -186,6 +201,25 @@ impl Monitor {
         let old = (known.has_opt_outs, known.do_clients_opt_out);
         (known.has_opt_outs, known.do_clients_opt_out) = new;
         old != new
+    }
+
+    /// `None`: the server does not answer.
+    pub async fn connection_use(&self) -> Option<ConnectionUse> {
+        let row = self.query_open_session(CONNECTION_USE).await?.pop()?;
+        let number = |column| text(&row, column)?.parse().ok();
+        Some(ConnectionUse { used: number("used")?, limit: number("limit")? })
+    }
+
+    /// Returns the clients' old transactions, the oldest first; `None`: the server does not answer.
+    pub async fn old_transactions(&self) -> Option<Vec<OldTransaction>> {
+        let parse = |row: &SimpleQueryRow| {
+            let [role, database, activity] = ["usename", "datname", "activity"]
+                .map(|column| text(row, column).unwrap_or_default().trim_end().to_owned());
+            let (pid, age_seconds) =
+                (text(row, "pid")?.parse().ok()?, text(row, "age")?.parse().ok()?);
+            Some(OldTransaction { pid, role, database, age_seconds, activity })
+        };
+        Some(self.query_open_session(OLD_TRANSACTIONS).await?.iter().filter_map(parse).collect())
     }
 
     /// Returns the ages of the IDs that were the oldest at the last checkpoint; `None`: the server does not answer.

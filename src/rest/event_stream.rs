@@ -1,7 +1,7 @@
 //! Reads server-sent events from the pieces in which they arrive.
 
-/// The largest event that is read, in bytes. One with a hundred members has some twenty thousand.
-pub const MAX_EVENT_BYTES: usize = 256 * 1024;
+/// The largest event that is read, in bytes. It holds two whole lists of client connections.
+pub const MAX_EVENT_BYTES: usize = 128 * crate::floating_address::MAX_CONNECTIONS;
 
 /// One message of the server.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -1,0 +1,160 @@
+//! Keeps the client connections of the floating address known on every member, so that they outlive no server.
+//!
+//! ```text
+//!  the holder:   kernel ─► list ─► /events?select=connections ─┐
+//!  the others:                                      known ◄────┘
+//!  each member:  known, but not in the first list of the next holder ─► lost ─► its router, which prompts the clients
+//! ```
+//! Every member's router prompts them. So it does not matter who the next holder is, or whether it has seen the list.
+
+use super::Snapshots;
+use crate::ports::peers::HttpPeers;
+use hathi_api::Snapshot;
+use hathi_api::routes::connections::{ClientConnections, ConnectionList};
+use hathi_dcs::Deadline;
+use hathi_process::tcp_sockets;
+use hathi_rest::cluster::host_and_port;
+use hathi_rest::event_stream::{EventReader, StreamMessage};
+use hathi_rest::floating_address::{Connection, ConnectionChanges, MAX_CONNECTIONS, RouterStatus};
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+
+/// Time between two lists. The death of the machine can miss a connection that is younger.
+const INTERVAL: Duration = Duration::from_millis(400);
+/// Time in milliseconds after which a silent holder is asked anew. It sends a comment every 5 s.
+const SILENCE_MS: u64 = 12_000;
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
+
+type Failure = Box<dyn std::error::Error + Send + Sync>;
+
+/// The member whose connections are followed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Holder {
+    /// This one, with the port of its server.
+    Me(u16),
+    /// The leader, with its `api_url`.
+    Other(String),
+}
+
+impl Holder {
+    fn find(address: IpAddr, snapshot: &Snapshot, router: Option<&RouterStatus>) -> Option<Self> {
+        if router.is_some_and(|router| router.is_held) {
+            return Some(Self::Me(host_and_port(&snapshot.settings.conn_url)?.1));
+        }
+        let leader = snapshot.last_view.as_ref()?.leader_member()?;
+        let is_holder = leader.data.floating_address == Some(address);
+        let url = leader.data.api_url.clone().filter(|_| leader.name != snapshot.settings.me);
+        url.filter(|_| is_holder).map(Self::Other)
+    }
+}
+
+/// Follows one holder after the other, until the agent ends.
+pub async fn follow(
+    address: IpAddr,
+    peers: Arc<HttpPeers>,
+    mut snapshots: Snapshots,
+    mut router: watch::Receiver<Option<RouterStatus>>,
+) -> Option<()> {
+    let shared = snapshots.borrow().client_connections.clone();
+    let mut known = BTreeSet::new();
+    loop {
+        let holder = Holder::find(address, &snapshots.borrow(), router.borrow().as_ref());
+        let has_changed = async {
+            while Holder::find(address, &snapshots.borrow(), router.borrow().as_ref()) == holder {
+                tokio::select! {
+                    changed = snapshots.changed() => changed.ok()?,
+                    changed = router.changed() => changed.ok()?,
+                }
+            }
+            Some(())
+        };
+        let work = async {
+            match &holder {
+                Some(Holder::Me(port)) => {
+                    if let Err(why) = list_own(address, *port, &mut known, &shared).await {
+                        tracing::warn!("the connections of {address} cannot be listed: {why}");
+                    }
+                }
+                // The check of the other members reports one that is out of reach.
+                Some(Holder::Other(url)) => {
+                    drop(read_events(&peers, url, &mut known, &shared).await)
+                }
+                None => std::future::pending().await,
+            }
+            sleep(RETRY_PAUSE).await;
+        };
+        tokio::select! {
+            changed = has_changed => changed?,
+            () = work => {}
+        }
+        shared.own.send_replace(None);
+    }
+}
+
+/// Replaces what is known by the first list of a holder, and reports the rest as lost.
+fn replace(known: &mut BTreeSet<Connection>, list: &[Connection], shared: &ClientConnections) {
+    let before = std::mem::replace(known, list.iter().copied().collect());
+    let lost = ConnectionList::from_iter(before.difference(known).copied());
+    if !lost.is_empty() {
+        shared.lost.send_replace(lost);
+    }
+}
+
+fn apply(known: &mut BTreeSet<Connection>, changes: ConnectionChanges) {
+    for connection in &changes.closed {
+        known.remove(connection);
+    }
+    known.extend(changes.opened.into_iter().take(MAX_CONNECTIONS.saturating_sub(known.len())));
+}
+
+async fn list_own(
+    address: IpAddr,
+    port: u16,
+    known: &mut BTreeSet<Connection>,
+    shared: &ClientConnections,
+) -> Result<(), Failure> {
+    loop {
+        let list = hathi_tasks::spawn_blocking(move || {
+            let sockets = tcp_sockets::list(address, Some(port))?;
+            let sockets = sockets.iter().take(MAX_CONNECTIONS);
+            let mut list = Vec::from_iter(sockets.map(|socket| Connection(socket.peer(), port)));
+            list.sort_unstable();
+            Ok::<_, std::io::Error>(ConnectionList::from(list))
+        });
+        let (list, last) = (list.await??, shared.own.borrow().clone());
+        match &last {
+            Some(last) => apply(known, ConnectionChanges::between(last, &list)),
+            None => replace(known, &list, shared),
+        }
+        if last.as_ref() != Some(&list) {
+            shared.own.send_replace(Some(list));
+        }
+        sleep(INTERVAL).await;
+    }
+}
+
+async fn read_events(
+    peers: &HttpPeers,
+    api_url: &str,
+    known: &mut BTreeSet<Connection>,
+    shared: &ClientConnections,
+) -> Result<(), Failure> {
+    let mut stream = peers.open_connections(api_url, Deadline::in_ms(SILENCE_MS)).await?;
+    let (mut reader, mut is_first) = (EventReader::default(), true);
+    while let Some(chunk) = timeout(Duration::from_millis(SILENCE_MS), stream.next()).await? {
+        for message in reader.read(&chunk?)? {
+            let StreamMessage::Event { data, .. } = message else { continue };
+            let changes: ConnectionChanges = serde_json::from_str(&data)?;
+            if std::mem::take(&mut is_first) {
+                replace(known, &changes.opened, shared);
+            } else {
+                apply(known, changes);
+            }
+        }
+    }
+    Ok(())
+}
