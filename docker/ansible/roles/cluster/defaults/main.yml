@@ -12,6 +12,8 @@ hathi_postgresql_version: 15
 hathi_clients: []
 # An unused address of the nodes' subnet, or none to remove it. If it is empty, the cluster keeps what it has.
 hathi_floating_address: ""
+# haproxy or pgbouncer on each node, with port 5000 for writes and 5001 for reads, or none to remove it.
+hathi_balancer: ""
 # A directory that all nodes share, or s3://BUCKET/PATH.
 hathi_backup: ""
 # PostgreSQL's parameters, and other keys of the dynamic configuration. The value null removes a key.

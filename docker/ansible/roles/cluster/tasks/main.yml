@@ -17,6 +17,8 @@
       hathi_secret needs at least 32 random characters, as from `openssl rand -hex 16`
       {% elif hathi_clients | reject('match', hathi_network) | list %}
       hathi_clients must be a list of networks such as 10.0.0.0/24
+      {% elif hathi_balancer not in ['', 'haproxy', 'pgbouncer', 'none'] %}
+      hathi_balancer must be haproxy, pgbouncer or none
       {% elif hathi_before.stat.islnk | default(false) %}
       {{ hathi_file }} is not from `hathi init`; use only the playbook `update` for this cluster
       {% endif %}
@@ -61,3 +63,15 @@
 - name: Set up the cluster
   ansible.builtin.include_tasks: cluster.yml
   when: hathi_is_first and hathi_partial is skipped and (hathi_before.stat.exists or not ansible_check_mode)
+
+- name: Install the balancer
+  ansible.builtin.package:
+    name: "{{ hathi_balancer }}"
+  register: hathi_balancer_package
+  when: hathi_balancer not in ["", "none"]
+
+- name: Set up the balancer
+  hathi.postgresql.hathi:
+    argv: [init]
+    options: {cluster: "{{ hathi_cluster }}", balancer: "{{ hathi_balancer }}"}
+  when: hathi_balancer | length > 0 and not (ansible_check_mode and (hathi_balancer_package is changed or not hathi_before.stat.exists))
