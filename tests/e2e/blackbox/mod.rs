@@ -13,6 +13,7 @@ mod backups;
 mod bad_input;
 mod book;
 mod citus;
+mod client_sessions;
 mod comparison;
 mod configuration;
 mod consumers;

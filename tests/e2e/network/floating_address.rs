@@ -315,12 +315,15 @@ async fn switchover_and_dead_machine(network: Arc<Network>, address: IpAddr) {
     test.list_shows(&test.cluster.nodes[next].name).await;
     test.ready().await;
 
-    let session = test.session().await;
+    let (session, silent) = (test.session().await, test.session().await);
+    // The others learn of a connection within half a second.
+    silent.rows("SELECT pg_sleep(1)", PATIENCE).await.unwrap();
     test.excuse(next);
     test.cluster.power_off(next);
     // Without a reset from the new holder, the kernel would repeat this request for a quarter of an hour.
     let answer = session.rows("SELECT 1", PATIENCE).await;
     assert!(answer.is_err_and(|why| !why.starts_with("no answer")), "{}", test.report());
+    test.until("a client that sends nothing is told", || silent.client.is_closed()).await;
     test.client_reaches(|node| node != next).await;
     test.end().await;
 }

@@ -19,6 +19,7 @@ mod init;
 mod modes;
 mod network_test;
 mod overload;
+mod recipes;
 mod router;
 mod single_faults;
 mod stalled_commits;

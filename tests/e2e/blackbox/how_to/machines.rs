@@ -227,7 +227,7 @@ impl Machines {
         starts
     }
 
-    fn fail(&self, why: &str) -> ! {
+    pub fn fail(&self, why: &str) -> ! {
         let log = |n| format!("db{n}:\n{}", tail(&self.dir.path().join(format!("db{n}.log")), 30));
         panic!("{why}\n{}", self.running.keys().map(log).collect::<Vec<_>>().join("\n\n"))
     }

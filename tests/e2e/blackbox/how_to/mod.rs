@@ -3,12 +3,14 @@
 
 mod as_root;
 mod backups;
+mod balancer;
 mod citus;
 mod everyday;
 mod generated;
 mod machines;
 mod set_up;
 mod soak;
+mod waiting_clients;
 
 use super::book::{Block, Runbook};
 use hathi_test_support::EtcdVersion;
@@ -62,6 +64,7 @@ fn each_page_has_a_test() {
     let tests = [
         include_str!("mod.rs"),
         include_str!("set_up.rs"),
+        include_str!("balancer.rs"),
         include_str!("everyday.rs"),
         include_str!("backups.rs"),
         include_str!("citus.rs"),

@@ -88,7 +88,7 @@ pub(super) async fn cluster_with_balancers() -> Machines {
     let api = password(&machines, "/restapi/authentication/password").await;
     machines.run(1, "cp /etc/hathi/main.ca.crt /mnt/").await;
 
-    let mut page = Runbook::open("balancers.md");
+    let mut page = Runbook::open("router.md");
     let file =
         page.example("Configure the router", "yaml").replace("PASSWORD", &format!("'{api}'"));
     for (n, balancer) in [(4, "haproxy: {}"), (5, "pgbouncer: {}")] {
