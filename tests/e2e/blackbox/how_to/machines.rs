@@ -233,7 +233,7 @@ impl Machines {
     }
 }
 
-fn psql(statement: &str) -> String {
+pub fn psql(statement: &str) -> String {
     format!("cd /; runuser -u postgres -- psql -XAtc \"{statement}\"")
 }
 

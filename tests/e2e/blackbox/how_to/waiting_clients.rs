@@ -1,7 +1,7 @@
 //! No client with default settings hangs, whatever it does when its server goes. The clients are `waiting.py` and
 //! `Waiting.java` in `tests/services/drivers`.
 
-use super::machines::Machines;
+use super::machines::{Machines, psql};
 use hathi_test_support::etcd::cache_dir;
 use hathi_test_support::wait;
 use std::collections::BTreeMap;
@@ -170,6 +170,36 @@ impl Test {
         }
         errors
     }
+
+    /// The standby gets no new readers long before it dies.
+    async fn reader_loses_its_standby(&self) {
+        let machines = &self.machines;
+        let standby = "PGPASSWORD=dummy psql -h 10.0.0.4 -p 5001 -U app postgres -XAt";
+        machines
+            .shows(APPLICATION, &format!("{standby} -c 'SELECT pg_is_in_recovery()'"), "t")
+            .await;
+        let read = format!("{standby} -c 'SELECT pg_sleep(3600)' || echo ended");
+        machines.run(APPLICATION, &format!("({read}) &>/mnt/reader.log &")).await;
+        let count = "SELECT count(*) FROM pg_stat_activity WHERE query = 'SELECT pg_sleep(3600)'";
+        let find = || async {
+            for n in 2..=3 {
+                if machines.attempt(n, &psql(count)).await? == "1\n" {
+                    return Ok(n);
+                }
+            }
+            Err("on no standby".to_owned())
+        };
+        let n = wait::until("the reader", find).await.unwrap_or_else(|why| machines.fail(&why));
+        machines.edit(n, "tags: {noloadbalance: true}").await;
+        machines.run(n, "systemctl reload hathi@main").await;
+        let last = "grep ' reads: ' /mnt/db4.log | tail -1 | sed 's/.* reads: //'";
+        machines
+            .shows(APPLICATION, &format!("echo \"<$({last})>\""), &format!("<db{}>", 5 - n))
+            .await;
+        machines.cut_power(n).await;
+        machines.shows(APPLICATION, "cat /mnt/reader.log", "ended").await;
+        machines.power_on(n).await;
+    }
 }
 
 const FAULTS: [Fault; 5] =
@@ -186,6 +216,7 @@ async fn on_the_floating_address() {
 #[tokio::test(flavor = "multi_thread")]
 async fn behind_haproxy() {
     let test = Test::start("", Some("haproxy"), "10.0.0.4 5000").await;
+    test.reader_loses_its_standby().await;
     for fault in FAULTS {
         test.round(fault, ALL_STATES).await;
     }
@@ -195,6 +226,7 @@ async fn behind_haproxy() {
 #[tokio::test(flavor = "multi_thread")]
 async fn behind_pgbouncer() {
     let test = Test::start("", Some("pgbouncer"), "10.0.0.4 5000").await;
+    test.reader_loses_its_standby().await;
     assert_eq!(test.round(Fault::Switchover, "idle login commit").await, 0);
     for fault in &FAULTS[1..] {
         test.round(*fault, "idle login commit query").await;
