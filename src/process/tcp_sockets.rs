@@ -119,7 +119,7 @@ mod tests {
     fn the_connections_of_one_address_and_port_are_listed() {
         let listener = TcpListener::bind("127.0.0.7:0").unwrap();
         let server = listener.local_addr().unwrap();
-        // More than one datagram holds, and nobody has accepted the last.
+        // The list needs several datagrams. The server has not accepted the last connection.
         let pair = |_| (TcpStream::connect(server).unwrap(), listener.accept().unwrap());
         let (pairs, last) = (Vec::from_iter((0..400).map(pair)), TcpStream::connect(server));
         let clients = pairs.iter().map(|(client, _)| client).chain(&last);

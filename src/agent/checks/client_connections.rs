@@ -25,7 +25,7 @@ use tokio::time::{sleep, timeout};
 
 /// Time between two lists. The death of the machine can miss a connection that is younger.
 const INTERVAL: Duration = Duration::from_millis(400);
-/// Time in milliseconds after which a silent holder is asked anew. It sends a comment every 5 s.
+/// Time in milliseconds after which the agent reconnects to a silent holder. It sends a comment every 5 s.
 const SILENCE_MS: u64 = 12_000;
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
