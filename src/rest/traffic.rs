@@ -5,6 +5,16 @@
 use hathi_dcs::{CitusGroup, MemberName};
 use hathi_model::handover::{AnnouncedHandover, HandoverTimes};
 use serde::{Deserialize, Serialize, Serializer};
+use sha2::{Digest, Sha256};
+
+/// The endpoint at which a router says that its clients are paused.
+pub const PAUSED_ENDPOINT: &str = "switchover/paused";
+
+/// Derives a password from that of the REST API. It allows only to make a switchover wait for a router.
+pub fn router_password(password: &str) -> String {
+    let digest = Sha256::digest(format!("router {password}"));
+    digest.iter().map(|byte| format!("{byte:02x}")).collect()
+}
 
 /// What a balancer needs to know of one member.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -16,7 +16,7 @@ use hathi_config::Ctl;
 use hathi_dcs::{BoottimeTimer, Deadline, MemberName, Millis, boottime};
 use hathi_process::systemd::notify;
 use hathi_rest::client::{ClientSettings, HttpClient, SettingsError};
-use hathi_rest::traffic::ClientsPaused;
+use hathi_rest::traffic::{ClientsPaused, PAUSED_ENDPOINT};
 use sd_notify::NotifyState;
 use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
@@ -234,7 +234,7 @@ impl Members {
             .find(|(url, name)| **name == switchover.from && self.followers.contains_key(*url));
         let Some((url, _)) = leader else { return };
         let Ok(client) = self.clients.client_for(url) else { return };
-        let url = url.with_path("switchover/paused");
+        let url = url.with_path(PAUSED_ENDPOINT);
         let body = json!(ClientsPaused {
             switchover: notice.switchover.clone(),
             router: router_name().to_string()

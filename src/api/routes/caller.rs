@@ -49,6 +49,16 @@ impl Caller {
         result.inspect_err(|denial| log_refusal(endpoint, self.peer.as_ref(), *denial))
     }
 
+    /// As [`Self::authorize`], for a router that asks switchovers to wait.
+    ///
+    /// # Errors
+    /// The refusal, which has been logged.
+    pub async fn authorize_router(&self, context: &ApiContext) -> Result<(), AccessDenied> {
+        let result = self.run_checks(context, Addresses::LastKnown).await;
+        let result = result.or_else(AccessDenied::unless_router);
+        result.inspect_err(|denial| log_refusal("events", self.peer.as_ref(), *denial))
+    }
+
     /// Runs the access checks for a request that needs no login. A wrong one is logged, because the answer may tell
     /// a client whether it has guessed the password.
     pub async fn is_trusted(&self, context: &ApiContext, endpoint: &str) -> bool {

@@ -117,7 +117,7 @@ async fn respond_to_router(
 ) -> Response {
     let (is_trusted, application) = match pauses_as {
         Some(name) => {
-            let access = caller.authorize(context, "events").await;
+            let access = caller.authorize_router(context).await;
             (access.is_ok(), Some((name, access)))
         }
         None => (caller.is_trusted(context, "events").await, None),

@@ -27,8 +27,8 @@ fn first_segment(path: &str) -> &str {
     path.trim_start_matches('/').split('/').next().unwrap_or_default()
 }
 
-/// The only endpoint of two segments. Whatever else stands below `/switchover` is `/switchover` itself.
-pub const PAUSED_ENDPOINT: &str = "switchover/paused";
+// The only endpoint of two segments. Whatever else stands below `/switchover` is `/switchover` itself.
+pub use hathi_rest::traffic::PAUSED_ENDPOINT;
 
 /// Returns the endpoint of a request that changes something.
 fn write_endpoint(path: &str) -> &str {

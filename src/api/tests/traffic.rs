@@ -8,6 +8,7 @@ use crate::routes::health::{HealthCheck, HealthInput, check};
 use crate::routes::read_request::Query;
 use crate::tests::rest_config;
 use crate::{AgentCommand, Snapshot};
+use base64::prelude::*;
 use hathi_config::{BasicAuth, Secret};
 use hathi_dcs::{Lsn, Millis, Role, boottime};
 use hathi_model::command::OperatorReply;
@@ -275,7 +276,17 @@ async fn a_router_that_pauses_is_waited_for() {
     stranger.hears("event: traffic").await;
     assert_eq!(routers.unpaused_routers("17-a"), [""; 0], "it only listens");
 
-    let (_one, two) = (listen("one", right).await, listen("two", right).await);
+    let login = format!("admin:{}", hathi_rest::traffic::router_password("dummy:rest"));
+    let of_router = &format!("Authorization: Basic {}\r\n", BASE64_STANDARD.encode(login));
+    for (method, path) in [
+        ("POST", "/switchover"),
+        ("PATCH", "/config"),
+        ("GET", "/settings"),
+        ("GET", "/events?select=connections"),
+    ] {
+        assert_eq!(served.ask(method, path, of_router, b"").await.status, 403, "{path}");
+    }
+    let (_one, two) = (listen("one", of_router).await, listen("two", right).await);
     assert_eq!(routers.unpaused_routers("17-a"), ["one", "two"]);
     routers.announce(Some("17-a"));
     served.snapshots.send_replace(Arc::new(Snapshot { handover: Some(announced()), ..leader }));
@@ -294,7 +305,7 @@ async fn a_router_that_pauses_is_waited_for() {
         assert_eq!(reply.status, status, "{body}: {}", reply.body);
     }
     assert_eq!(routers.unpaused_routers("17-a"), ["one", "two"]);
-    let reply = say(right, r#"{"switchover": "17-a", "router": "one"}"#).await;
+    let reply = say(of_router, r#"{"switchover": "17-a", "router": "one"}"#).await;
     assert_eq!((reply.status, reply.body.as_str()), (200, "paused"));
     assert_eq!(routers.unpaused_routers("17-a"), ["two"]);
     drop(two);

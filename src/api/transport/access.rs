@@ -8,6 +8,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use futures::stream::{FuturesUnordered, StreamExt};
 use hathi_config::{RestConfig, VerifyClient};
+use hathi_rest::traffic::{PAUSED_ENDPOINT, router_password};
 use http::StatusCode;
 use http::header::{AUTHORIZATION, HeaderMap, ORIGIN};
 use ipnet::IpNet;
@@ -48,12 +49,14 @@ pub enum AccessDenied {
     Certificate,
     NoCredentials,
     WrongCredentials,
+    /// The client has passed the checks, but with the password for routers.
+    Router,
 }
 
 impl AccessDenied {
     pub fn status(self) -> StatusCode {
         match self {
-            Self::CrossSite | Self::Address | Self::Stranger | Self::Certificate => {
+            Self::CrossSite | Self::Address | Self::Stranger | Self::Certificate | Self::Router => {
                 StatusCode::FORBIDDEN
             }
             Self::NoCredentials | Self::WrongCredentials => StatusCode::UNAUTHORIZED,
@@ -70,13 +73,24 @@ impl AccessDenied {
             Self::Certificate => "client certificate required",
             Self::NoCredentials => "no auth header received",
             Self::WrongCredentials => "not authenticated",
+            Self::Router => "this password is only for routers",
         }
+    }
+
+    /// Takes the refusal of a router back, for a request that routers send.
+    ///
+    /// # Errors
+    /// Each other refusal.
+    pub fn unless_router(self) -> Result<(), Self> {
+        if self == Self::Router { Ok(()) } else { Err(self) }
     }
 
     pub fn asks_for_credentials(self) -> bool {
         match self {
             Self::NoCredentials | Self::WrongCredentials => true,
-            Self::CrossSite | Self::Address | Self::Stranger | Self::Certificate => false,
+            Self::CrossSite | Self::Address | Self::Stranger | Self::Certificate | Self::Router => {
+                false
+            }
         }
     }
 }
@@ -84,8 +98,8 @@ impl AccessDenied {
 /// The access rules of one configuration.
 #[derive(Debug)]
 pub struct Access {
-    /// The base64 texts of which one must follow `Basic `; empty: no login is needed.
-    expected_credentials: Vec<String>,
+    /// The base64 texts of which one must follow `Basic `, each with its outcome; empty: no login is needed.
+    expected_credentials: Vec<(String, Result<(), AccessDenied>)>,
     username: Option<String>,
     networks: Vec<IpNet>,
     names: Vec<String>,
@@ -100,7 +114,13 @@ impl Access {
     pub fn new(config: &RestConfig) -> Self {
         let expected_credentials = config.authentication.iter().flat_map(|login| {
             let passwords = std::iter::once(&login.password).chain(&config.previous_password);
-            passwords.map(|it| STANDARD.encode(format!("{}:{}", login.username, it.expose())))
+            let encode = |password: &str| STANDARD.encode(format!("{}:{password}", login.username));
+            passwords.flat_map(move |it| {
+                [
+                    (encode(it.expose()), Ok(())),
+                    (encode(&router_password(it.expose())), Err(AccessDenied::Router)),
+                ]
+            })
         });
         let expected_credentials = expected_credentials.collect();
         let (mut networks, mut names) = (Vec::new(), Vec::new());
@@ -144,7 +164,10 @@ impl Access {
         headers: &HeaderMap,
         snapshot: &Snapshot,
     ) -> Result<(), AccessDenied> {
-        let result = self.run_checks(peer, headers, snapshot, Addresses::Current).await;
+        let mut result = self.run_checks(peer, headers, snapshot, Addresses::Current).await;
+        if endpoint == PAUSED_ENDPOINT {
+            result = result.or_else(AccessDenied::unless_router);
+        }
         result.inspect_err(|denial| log_refusal(endpoint, peer, *denial))
     }
 
@@ -177,11 +200,11 @@ impl Access {
         let credentials = headers.get(AUTHORIZATION).ok_or(AccessDenied::NoCredentials)?;
         let credentials =
             credentials.as_bytes().strip_prefix(b"Basic ").ok_or(AccessDenied::WrongCredentials)?;
-        if self.expected_credentials.iter().any(|it| constant_time_eq(credentials, it.as_bytes())) {
-            Ok(())
-        } else {
-            Err(AccessDenied::WrongCredentials)
-        }
+        let found = self
+            .expected_credentials
+            .iter()
+            .find(|(it, _)| constant_time_eq(credentials, it.as_bytes()));
+        found.map_or(Err(AccessDenied::WrongCredentials), |(_, outcome)| *outcome)
     }
 
     async fn address_is_allowed(
