@@ -4,8 +4,8 @@ use crate::rotation::Progress;
 use crate::{
     Authority, ClusterSecret, DEFAULT_DAYS, Replacement, Rotation, RotationKind, SecretError,
 };
+use hathi_tls::canonical_host;
 use serde_json::Value;
-use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 /// The beginning of the comment that has the secret. Patroni ignores a comment, and so can read the file.
@@ -95,9 +95,8 @@ impl NodeFile {
         let own = self.certificates()?.into_iter().next().filter(|own| authority.has_signed(own));
         let (Some(own), Some((file, _))) = (own, self.tls_files()) else { return Ok(false) };
         let present = hathi_tls::hosts(&own);
-        let plain =
-            |host: &String| host.parse::<IpAddr>().map_or(host.to_lowercase(), |it| it.to_string());
-        let is_missing = |host: &&String| !present.iter().any(|it| plain(it) == plain(host));
+        let is_missing =
+            |host: &&String| !present.iter().any(|it| canonical_host(it) == canonical_host(host));
         let hosts = Vec::from_iter(present.iter().chain(wanted.iter().filter(is_missing)).cloned());
         if hosts == present {
             return Ok(false);

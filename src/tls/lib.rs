@@ -37,6 +37,6 @@ pub use context::{SHARED_KEY_SUITES, fill, new_context};
 pub use files::{FileError, TlsFile, certificates, file_validity, validity};
 pub use handshake::{HandshakeError, alert, server_end_point};
 pub use https::{ByteStream, HttpsConnector};
-pub use names::{hosts, is_match, subject};
+pub use names::{canonical_host, hosts, is_match, subject};
 pub use server::{ClientCheck, ServerFiles, TlsServer};
 pub use tokio_openssl::SslStream as TlsStream;

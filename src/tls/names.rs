@@ -67,6 +67,11 @@ pub fn hosts(certificate: &X509Ref) -> Vec<String> {
     names.into_iter().chain(addresses.iter().map(IpAddr::to_string)).collect()
 }
 
+/// Returns a host in the spelling in which two of them can be compared.
+pub fn canonical_host(host: &str) -> String {
+    host.parse::<IpAddr>().map_or_else(|_| host.to_lowercase(), |it| it.to_string())
+}
+
 /// Returns the hosts of the certificate, for the log line about a wanted name that is not among them.
 pub(crate) fn listed(certificate: &X509Ref) -> String {
     let mut all = hosts(certificate);

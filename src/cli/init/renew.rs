@@ -123,11 +123,8 @@ fn list_hosts(local: &hathi_config::Local, further: Option<Vec<String>>) -> Vec<
 }
 
 fn is_current(certificate: &openssl::x509::X509Ref, hosts: &[String]) -> bool {
-    let plain = |host: &String| {
-        host.parse::<std::net::IpAddr>().map_or(host.to_lowercase(), |it| it.to_string())
-    };
     let [present, wanted] = [&hathi_tls::hosts(certificate), hosts]
-        .map(|it| it.iter().map(plain).collect::<HashSet<_>>());
+        .map(|it| it.iter().map(|it| hathi_tls::canonical_host(it)).collect::<HashSet<_>>());
     let now = chrono::Utc::now().timestamp().unsigned_abs();
     present == wanted
         && hathi_tls::validity(certificate).is_ok_and(|it| !hathi_config::is_expiring(&it, now))
