@@ -10,6 +10,8 @@ const POOLING: &str = "\
 ;; A pause waits for the end of each transaction. With `session` it would wait for clients to disconnect, and a
 ;; switchover would break their connections.
 pool_mode = transaction
+;; The next client must not inherit a role, a setting or a prepared statement.
+server_reset_query_always = 1
 max_client_conn = 1000
 default_pool_size = 20
 ;; JDBC sends it.
@@ -24,9 +26,7 @@ tcp_keepidle = 5
 tcp_keepintvl = 1
 tcp_keepcnt = 5
 ";
-/// The role with which PgBouncer looks up the password of a client.
-pub const AUTH_USER: &str = "hathi_pgbouncer";
-/// The columns of `pg_authid` that it reads.
+/// The columns of `pg_authid` that PgBouncer reads for a login.
 pub const AUTH_COLUMNS: &str = "rolname, rolpassword, rolcanlogin, rolvaliduntil";
 
 /// Returns the file of one PgBouncer of `hathi init --balancer`. The directory `files` has those of [`access_rules`] and
@@ -36,7 +36,9 @@ pub fn for_listener(
     address: SocketAddr,
     databases: &Path,
     files: &Path,
+    keeps_prepared_statements: bool,
 ) -> String {
+    let prepared = if keeps_prepared_statements { "max_prepared_statements = 200\n" } else { "" };
     let (host, port) = (address.ip(), address.port());
     let [sockets, databases, files] = [&listener.sockets, databases, files].map(Path::display);
     let tls = listener.authority.as_ref().map(|authority| {
@@ -66,7 +68,7 @@ auth_file = {files}/{USER_LIST}
 ;; Each login asks the server, so a new role or password counts at once. The databases name the role for that.
 auth_query = SELECT rolname, rolpassword FROM pg_catalog.pg_authid WHERE rolname = $1 AND rolcanlogin AND (rolvaliduntil < now()) IS NOT TRUE
 {}
-{POOLING}",
+{prepared}{POOLING}",
         tls.unwrap_or_default()
     )
 }
@@ -80,8 +82,8 @@ pub fn access_rules(listener: &Listener) -> String {
     listener.networks.iter().map(|network| format!("host all all {network} md5\n")).collect()
 }
 
-pub fn user_list(password: &str) -> String {
-    format!("\"{AUTH_USER}\" \"{password}\"\n")
+pub fn user_list(user: &str, password: &str) -> String {
+    format!("\"{user}\" \"{password}\"\n")
 }
 
 /// Returns the whole file.

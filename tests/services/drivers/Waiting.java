@@ -25,7 +25,10 @@ public class Waiting {
         for (;; java.util.concurrent.locks.LockSupport.parkNanos(state.equals("idle") ? 3_000_000_000L : 100_000_000L)) {
             tell(state, "begin", "");
             try (var session = pool.getConnection()) {
-                session.createStatement().execute(STATEMENTS.get(state));
+                // From the fifth time on, the driver prepares it on the server.
+                try (var statement = session.prepareStatement(STATEMENTS.get(state))) {
+                    statement.execute();
+                }
                 if (state.equals("listen")) {
                     session.unwrap(PGConnection.class).getNotifications(0);
                 } else if (state.equals("login")) {

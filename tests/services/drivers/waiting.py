@@ -72,7 +72,8 @@ def with_asyncpg(state: str) -> Callable[[], None]:
 
     async def attempt() -> None:
         async with pool.acquire() as connection:
-            await connection.execute(STATEMENTS[state])
+            # Unlike execute, this prepares the statement.
+            await connection.fetch(STATEMENTS[state])
             if state == "listen":
                 has_ended = asyncio.Event()
                 connection.add_termination_listener(lambda _: has_ended.set())

@@ -5,11 +5,10 @@ use anyhow::{Context, bail, ensure};
 use hathi_config::{Address, BasicAuth, Ctl, Secret};
 use hathi_dcs::Deadline;
 use hathi_pgclient::Login;
-use hathi_pgclient::session::{ConnectTarget, SESSION_OPTIONS, Session, SqlError, literal};
+use hathi_pgclient::session::{ConnectTarget, SESSION_OPTIONS, Session, SqlError};
 use hathi_rest::client::{ClientSettings, HttpClient};
 use hathi_rest::cluster::ClusterDocument;
 use hathi_route::api_url::ApiUrl;
-use hathi_route::configuration::pgbouncer::{AUTH_COLUMNS, AUTH_USER};
 use hathi_secret::{Authority, NodeFile};
 use http::Method;
 use ipnet::IpNet;
@@ -40,6 +39,11 @@ pub struct Cluster {
     api: ApiUrl,
     client: HttpClient,
     authority_file: NamedTempFile,
+}
+
+/// Returns the deadline for one answer.
+pub fn deadline() -> Deadline {
+    Deadline::in_ms(ANSWER_LIMIT_MS)
 }
 
 fn text<'a>(node: &'a NodeFile, pointer: &str) -> &'a str {
@@ -92,7 +96,7 @@ impl Cluster {
         body: Option<&Value>,
     ) -> anyhow::Result<Value> {
         let url = self.api.with_path(path);
-        let answer = self.client.send(method, &url, body, Deadline::in_ms(ANSWER_LIMIT_MS)).await?;
+        let answer = self.client.send(method, &url, body, deadline()).await?;
         let text = String::from_utf8_lossy(&answer.body);
         let first_line =
             hathi_ctl::console::escape_controls(text.lines().next().unwrap_or_default());
@@ -123,10 +127,6 @@ impl Cluster {
         })
     }
 
-    pub fn pgbouncer_password(&self) -> String {
-        self.node.secret.password("pgbouncer")
-    }
-
     /// Merges these keys into the dynamic configuration, unless it has them.
     pub async fn change(&self, report: &Report, keys: Value) -> anyhow::Result<()> {
         let mut balancers = keys["balancers"].as_object().into_iter().flatten();
@@ -142,7 +142,8 @@ impl Cluster {
             .change(("Stored", "store"), format!("{keys} in the dynamic configuration."), || Ok(()))
     }
 
-    fn target(&self, server: &Address, dbname: &str) -> ConnectTarget {
+    /// Returns the superuser's login at a server.
+    pub fn target(&self, server: &Address, dbname: &str) -> ConnectTarget {
         let [username, password] = ["username", "password"].map(|key| {
             Some(
                 text(&self.node, &format!("/postgresql/authentication/superuser/{key}")).to_owned(),
@@ -164,73 +165,20 @@ impl Cluster {
         }
     }
 
-    fn primary(&self) -> anyhow::Result<&Address> {
+    pub fn primary(&self) -> anyhow::Result<&Address> {
         self.primary.as_ref().context("--balancer: the cluster has no primary; run this again when it has one, and in a standby cluster after its promotion")
     }
 
-    async fn open(&self, dbname: &str) -> anyhow::Result<Session> {
+    pub async fn open(&self, dbname: &str) -> anyhow::Result<Session> {
         let primary = self.primary()?;
-        let session =
-            Session::open(&self.target(primary, dbname), Deadline::in_ms(ANSWER_LIMIT_MS)).await;
+        let session = Session::open(&self.target(primary, dbname), deadline()).await;
         session.or_else(|why| bail!("{primary}: {why}; the balancer's machine must be able to log in, so check postgresql.pg_hba"))
     }
 
     /// Checks that this machine can log in.
     pub async fn check_primary(&self) -> anyhow::Result<()> {
-        self.open("postgres").await?.close(Deadline::in_ms(ANSWER_LIMIT_MS)).await;
+        self.open("postgres").await?.close(deadline()).await;
         Ok(())
-    }
-
-    /// Lets PgBouncer look up passwords. Before version 1.20 it can do that only in the client's database. A new database
-    /// gets the right from `template1`.
-    pub async fn admit_pgbouncer(&self, report: &Report) -> anyhow::Result<()> {
-        let by = || Deadline::in_ms(ANSWER_LIMIT_MS);
-        let (session, password) = (self.open("postgres").await?, self.pgbouncer_password());
-        let mut own = self.target(self.primary()?, "postgres").with_password(&password);
-        own.login.username = Some(AUTH_USER.to_owned());
-        let mut is_changed = Session::open(&own, by()).await.is_err();
-        if is_changed && !report.dry_run {
-            let verifier =
-                literal(&postgres_protocol::password::scram_sha_256(password.as_bytes()));
-            // The lock keeps two machines apart. The search path is not left to the owner of a database.
-            let create = format!(
-                "LOCK pg_authid IN SHARE ROW EXCLUSIVE MODE;
-                 DO $$ BEGIN CREATE ROLE {AUTH_USER}; EXCEPTION WHEN duplicate_object THEN END $$;
-                 ALTER ROLE {AUTH_USER} LOGIN PASSWORD {verifier}; ALTER ROLE {AUTH_USER} SET search_path = pg_catalog"
-            );
-            session.run(&create, by()).await?;
-        }
-        let databases = session
-            .rows("SELECT datname FROM pg_database WHERE datallowconn AND datconnlimit <> -2", by())
-            .await?;
-        for name in databases
-            .iter()
-            .filter_map(|row| row.get(0))
-            .take_while(|_| !report.dry_run || !is_changed)
-            .collect::<Vec<_>>()
-        {
-            let session = self.open(name).await?;
-            let has_rights = format!(
-                "SELECT has_column_privilege('{AUTH_USER}', 'pg_authid', 'rolpassword', 'SELECT')
-                 AND has_database_privilege('{AUTH_USER}', current_database(), 'CONNECT')"
-            );
-            let lacks_rights = session.row(&has_rights, by()).await?.get(0) != Some("t");
-            if lacks_rights && !report.dry_run {
-                let grant = format!(
-                    "LOCK pg_authid IN SHARE ROW EXCLUSIVE MODE; GRANT SELECT ({AUTH_COLUMNS}) ON pg_authid TO {AUTH_USER};
-                     GRANT CONNECT ON DATABASE {} TO {AUTH_USER}",
-                    hathi_pgclient::session::identifier(name)
-                );
-                session
-                    .run(&grant, by())
-                    .await
-                    .with_context(|| format!("the database {name:?}"))?;
-            }
-            is_changed |= lacks_rights;
-            session.close(by()).await;
-        }
-        let what = format!("the role {AUTH_USER} read the hashes of the passwords.");
-        if is_changed { report.change(("Let", "let"), what, || Ok(())) } else { Ok(()) }
     }
 
     /// Waits until a client that verifies the certificate reaches a primary at this address.

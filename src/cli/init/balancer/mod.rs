@@ -2,6 +2,7 @@
 //! that runs. All refusals come before the first change.
 
 mod cluster;
+mod lookup_role;
 mod services;
 
 use super::systemd::{SYSTEM_UNITS, systemctl};
@@ -14,6 +15,7 @@ use hathi_ctl::{Driver, Target};
 use hathi_process::owner;
 use hathi_route::configuration::Balancer;
 use hathi_secret::NodeFile;
+use lookup_role::LookupRole;
 use serde_json::{Value, json};
 use services::{Installation, Service};
 use std::net::{IpAddr, SocketAddr, TcpListener};
@@ -58,12 +60,12 @@ pub async fn run(args: &InitArgs, choice: Choice) -> anyhow::Result<()> {
     }
 
     let mut settings = json!({"balancers": {}});
-    if let Some(present) = present {
-        settings["balancers"][present.host] = Value::Null;
+    if let Some(present) = &present {
+        settings["balancers"][&present.host] = Value::Null;
     }
     settings["balancers"][&address.host] = address.port.into();
     if balancer == Balancer::Pgbouncer {
-        cluster.admit_pgbouncer(&args.report).await?;
+        LookupRole::of(&cluster, &address.host).create(&cluster, &args.report).await?;
         if cluster.settings["router_pause_timeout"].is_null() {
             settings["router_pause_timeout"] = PAUSE_SECONDS.into();
         }
@@ -71,6 +73,11 @@ pub async fn run(args: &InitArgs, choice: Choice) -> anyhow::Result<()> {
     cluster.change(&args.report, settings).await?;
     installation.remove_all_but(&args.report, &services)?;
     install(args, &installation, &services, Some((0, program.user.gid)))?;
+    if let Some(present) =
+        present.filter(|it| balancer == Balancer::Haproxy || it.host != address.host)
+    {
+        LookupRole::of(&cluster, &present.host).remove(&cluster, &args.report).await?;
+    }
     if !args.report.dry_run {
         cluster.await_balancer(&address).await.with_context(|| {
             format!(
@@ -81,6 +88,12 @@ pub async fn run(args: &InitArgs, choice: Choice) -> anyhow::Result<()> {
     }
     args.report.print_unchanged(&installation.directory);
     print_strings(args, &installation, &address, &cluster);
+    if balancer == Balancer::Pgbouncer && !program.keeps_prepared_statements {
+        args.report.print_line(
+            "This PgBouncer is older than 1.22, so a prepared statement ends with its transaction: set prepareThreshold=0 \
+             for JDBC and statement_cache_size=0 for asyncpg, or install a newer one and run this again.",
+        );
+    }
     Ok(())
 }
 
@@ -109,29 +122,17 @@ fn choose_address(
     Ok((Address { host, port }, (ip, port).into()))
 }
 
-/// It also works when the cluster is gone.
+/// The cluster must learn of the removal, or the role and the address of this machine would stay.
 async fn remove(args: &InitArgs) -> anyhow::Result<()> {
-    let node = find_node(args).await;
-    if let Ok((.., Some(file))) = &node {
+    let (node, chain, file) = find_node(args).await?;
+    let installation = Installation::of(&questions::parse_cluster(&node.cluster)?);
+    if let Some(file) = &file {
         converge::apply(args, file).await?;
     }
-    let name = node
-        .as_ref()
-        .map_or_else(|_| args.cluster(), |(node, ..)| questions::parse_cluster(&node.cluster));
-    let installation = Installation::of(&name?);
     if let Some(Address { host, .. }) = installation.address() {
-        let withdraw = async {
-            let (node, chain, _) = node?;
-            Cluster::ask(node, chain)
-                .await?
-                .change(&args.report, json!({"balancers": {&host: null}}))
-                .await
-        };
-        if withdraw.await.is_err() {
-            args.report.print_line(format!(
-                "No member was told, for which an application's machine needs --join; delete {host} from `balancers` with `hathi ctl edit-config`."
-            ));
-        }
+        let cluster = Cluster::ask(node, chain).await?;
+        LookupRole::of(&cluster, &host).remove(&cluster, &args.report).await?;
+        cluster.change(&args.report, json!({"balancers": {host: null}})).await?;
     }
     installation.remove_all_but(&args.report, &[])?;
     args.report.print_unchanged(&installation.directory);

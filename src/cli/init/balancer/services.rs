@@ -1,16 +1,19 @@
 //! The services of one cluster's balancer, with their files. They leave the distribution's own unit and files alone.
 
 use super::cluster::{Cluster, api_login};
+use super::lookup_role::LookupRole;
 use crate::cli::init::systemd::{SYSTEM_UNITS, systemctl};
 use crate::cli::init::{Report, SYSTEM_FILES};
 use anyhow::Context;
 use hathi_config::Address;
 use hathi_process::owner::User;
+use hathi_rest::traffic::router_password;
 use hathi_route::configuration::{Balancer, Listener, haproxy, pgbouncer};
 use openssl::x509::X509;
 use serde_json::{Value, json};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::slice;
 
 /// The file that has the host and the port for writes.
@@ -21,6 +24,8 @@ pub struct Program {
     balancer: Balancer,
     path: PathBuf,
     pub user: User,
+    /// It is a PgBouncer that prepares a statement again for each transaction of its client.
+    pub keeps_prepared_statements: bool,
 }
 
 impl Program {
@@ -38,7 +43,13 @@ impl Program {
         let (path, user) = path
             .zip(user)
             .with_context(|| format!("--balancer: install the package {name} first"))?;
-        Ok(Self { balancer, path, user })
+        let keeps_prepared_statements = balancer == Balancer::Pgbouncer && {
+            let output = Command::new(&path).arg("--version").output().with_context(|| name)?;
+            let text = String::from_utf8_lossy(&output.stdout);
+            let version = text.split([' ', '.', '\n']).filter_map(|part| part.parse::<u32>().ok());
+            version.take(2).ge([1, 22])
+        };
+        Ok(Self { balancer, path, user, keeps_prepared_statements })
     }
 }
 
@@ -111,7 +122,11 @@ impl Installation {
             let pair = self.pair("haproxy", program, address, &command, &router, [common, own]);
             return pair.map(Vec::from);
         }
-        let shared = self.access_files(&listener(""), &address.host, cluster)?;
+        let role = LookupRole::of(cluster, &address.host);
+        let shared = self.access_files(&listener(""), &address.host, &role, cluster)?;
+        let [username, password] = api_login(&cluster.node);
+        router["ctl"]["authentication"] =
+            json!({"username": username, "password": router_password(password)});
         // One PgBouncer has one port.
         let mut services = Vec::new();
         for (name, reads) in [("writes", false), ("reads", true)] {
@@ -119,19 +134,19 @@ impl Installation {
             let own = if reads { listener.reads } else { listener.writes };
             let databases =
                 PathBuf::from(format!("/var/lib/{}{name}-router/databases.ini", self.prefix));
-            let mut router = router.clone();
-            // Switchovers wait only for a router with a login.
-            if let ([username, password], false) = (api_login(&cluster.node), reads) {
-                router["ctl"]["authentication"] =
-                    json!({"username": username, "password": password});
-            }
             router["pgbouncer"] = json!({
                 "admin": {"host": listener.sockets, "port": own.port()},
                 "databases_file": databases,
-                "databases": {"*": {"reads": reads, "auth_user": pgbouncer::AUTH_USER}},
+                "databases": {"*": {"reads": reads, "auth_user": role.name}},
             });
             let command = file.display().to_string();
-            let text = pgbouncer::for_listener(&listener, own, &databases, &self.directory);
+            let text = pgbouncer::for_listener(
+                &listener,
+                own,
+                &databases,
+                &self.directory,
+                program.keeps_prepared_statements,
+            );
             let files = [common.clone(), [shared.clone(), vec![(file, text)]].concat()];
             services.extend(self.pair(name, program, address, &command, &router, files)?);
         }
@@ -143,12 +158,13 @@ impl Installation {
         &self,
         listener: &Listener,
         host: &String,
+        role: &LookupRole,
         cluster: &Cluster,
     ) -> anyhow::Result<Vec<(PathBuf, String)>> {
         let path = |name| self.directory.join(name);
         let mut files = vec![
             (path(pgbouncer::ACCESS_RULES), pgbouncer::access_rules(listener)),
-            (path(pgbouncer::USER_LIST), pgbouncer::user_list(&cluster.pgbouncer_password())),
+            (path(pgbouncer::USER_LIST), pgbouncer::user_list(&role.name, &role.password)),
         ];
         if cluster.has_tls() {
             let issue =

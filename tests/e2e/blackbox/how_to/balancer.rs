@@ -35,6 +35,9 @@ async fn one_option_gives_one_address() {
     .await;
     refuses(&machines, 2, "hathi init --balancer haproxy --balancer-port 5431", "port 5432").await;
 
+    machines.sql(1, "CREATE DATABASE archive").await;
+    machines.sql(1, "ALTER DATABASE archive SET default_transaction_read_only = on").await;
+
     let mut page = Runbook::open("balancers.md");
     let [on_member, on_application, dsn] = steps(&mut page, "Set it up");
     machines.type_block(2, &on_member.with("apt install", "hash")).await;
@@ -62,6 +65,11 @@ async fn one_option_gives_one_address() {
     for host in [2, 4] {
         machines.shows(3, &ask(host, 5000), "10.0.0.5|f").await;
     }
+    // The pool has one connection, which the second client gets too.
+    let set = format!("{} -c 'SET work_mem = 77'; {0} -c 'SHOW work_mem'", ask(4, 5000));
+    assert!(machines.run(3, &set).await.ends_with("4MB\n"));
+    let password = machines.configuration(1).await["restapi"]["authentication"]["password"].clone();
+    machines.run(4, &format!("grep -r {password} /etc/hathi # exit status 1")).await;
     let console = ask(4, 5000).replace("dbname=shop", "dbname=pgbouncer");
     machines.run(3, &format!("timeout 60 env {console} # exit status 2")).await;
     machines.sql(5, "ALTER ROLE app PASSWORD 'other'").await;
@@ -81,6 +89,10 @@ async fn one_option_gives_one_address() {
         .run(4, "hathi init --balancer haproxy --balancer-port 5001 --join 10.0.0.1 </mnt/secret")
         .await;
     machines.shows(3, &ask(4, 5001), "10.0.0.5|f").await;
+    machines
+        .has(5, "SELECT count(*) FROM pg_roles WHERE rolname ~ '^hathi_' AND rolcanlogin", "0")
+        .await;
+    refuses(&machines, 4, "hathi init --balancer none", "name a member with --join").await;
     machines.run(2, "hathi init --balancer none").await;
     assert_eq!(machines.run(2, "ls /etc/hathi /etc/systemd/system | grep -c 'balancer\\|hathi-main' # exit status 1").await, "0\n");
     machines

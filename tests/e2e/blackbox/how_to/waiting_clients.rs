@@ -39,6 +39,11 @@ impl Test {
         machines.boot(APPLICATION);
         machines.sql(1, "CREATE ROLE app LOGIN PASSWORD 'dummy'; GRANT ALL ON orders TO app").await;
         if let Some(balancer) = balancer {
+            // That of Debian 12 cannot keep the prepared statements of these clients.
+            let newest = cache_dir().join("pgbouncer/usr/sbin/pgbouncer");
+            machines
+                .run(APPLICATION, &format!("mount --bind {} /usr/sbin/pgbouncer", newest.display()))
+                .await;
             let init = format!("hathi init --balancer {balancer} --join 10.0.0.1 </mnt/secret");
             machines.run(APPLICATION, &init).await;
         }
