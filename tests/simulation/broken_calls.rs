@@ -51,7 +51,12 @@ impl World {
             let (machine, server) = (&self.nodes[*node], &self.nodes[*node].server);
             machine.agent.as_ref().is_some_and(|it| server.ready() || it.tasks.is_empty())
         };
-        (0..self.members()).filter(is_sound).count() >= 2
+        // An agent that reads no store, or not its server, follows no new leader. The repaired data are the second copy then.
+        let cannot_follow = matches!(self.calls.broken, Some(("load" | "observe", _)));
+        let is_repairing = |node: usize| self.nodes[node].agent.is_some() && !is_sound(&node);
+        let mut others = (0..self.members()).filter(|node| Some(*node) != self.calls.member);
+        let awaits_repair = cannot_follow && others.any(is_repairing);
+        (0..self.members()).filter(is_sound).count() >= 2 && !awaits_repair
     }
 }
 
