@@ -150,3 +150,19 @@ async fn a_copy_of_the_document_lies_beside_the_data() {
     scene.configuration.apply(&map(json!({"ttl": 40}))).await.unwrap();
     assert_eq!(written(), Some(json!({"ttl": 40})));
 }
+
+#[tokio::test]
+async fn a_reload_takes_back_no_document_that_arrives_meanwhile() {
+    let Scene { configuration, api, dir, .. } = scene().await;
+    let snapshot = hathi_api::Snapshot::new("a".into(), "demo", Default::default());
+    let (_publisher, snapshots) = tokio::sync::watch::channel(Arc::new(snapshot));
+    let commands = tokio::sync::mpsc::channel(1).0;
+    hathi_tasks::spawn(api.run(snapshots, commands, std::future::pending()));
+    write(&dir, json!({"restapi": {"request_timeout": 9}}));
+    let other = map(json!({"ttl": 40}));
+    // The reload is polled first, and waits for the REST server.
+    let (reloaded, applied) = futures::join!(configuration.reload(), configuration.apply(&other));
+    assert_eq!(applied, Ok(()));
+    assert_eq!(reloaded, Ok(()));
+    assert_eq!((configuration.dynamic(), configuration.settings().timing.ttl), (other, 40));
+}

@@ -35,7 +35,7 @@ impl ActiveConfig {
         for warning in warnings.into_iter().chain(config::insecure_settings(&local)) {
             tracing::warn!("{warning}");
         }
-        let (dynamic, source, old) = {
+        let old = {
             let state = self.state.lock();
             let old = &state.local;
             if local.citus != old.citus {
@@ -58,9 +58,8 @@ impl ActiveConfig {
                     tracing::warn!("changes of {what} need a restart");
                 }
             }
-            (state.dynamic.clone(), state.source, old.clone())
+            old.clone()
         };
-        let (settings, _) = config::effective(&local, &dynamic);
         let renewal = self.consumers.store_credentials.prepare_reload(&local.dcs).await?;
         (self.consumers.on_reload)(&local)?;
         // Certificates are read again even if only the files changed.
@@ -75,6 +74,12 @@ impl ActiveConfig {
         let login_options =
             |local: &Local| local.postgresql.authentication.superuser.options.clone();
         let has_new_login = login_options(&local) != login_options(&old);
+        // Read only now, because a cycle may have applied a new document during the waits above.
+        let (dynamic, source) = {
+            let state = self.state.lock();
+            (state.dynamic.clone(), state.source)
+        };
+        let (settings, _) = config::effective(&local, &dynamic);
         self.put_in_force(local, dynamic, source, &settings).await?;
         if has_new_login {
             self.consumers.postgres.monitor.renew_session(hathi_dcs::Deadline::in_ms(2_000)).await;

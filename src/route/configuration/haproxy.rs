@@ -89,7 +89,7 @@ pub fn for_listener(listener: &Listener) -> String {
     let bind =
         |address| format!("{address}{admitted}\n    tcp-request connection reject unless admitted");
     format!(
-        "global\n    log stderr format short local0 notice\n{}\n{}",
+        "global\n{}\n{}",
         global_lines(&format!("{}/{RUNTIME_SOCKET} mode 600", sockets.display())),
         sections(
             [("writes", &bind(writes)), ("reads", &bind(reads))],
