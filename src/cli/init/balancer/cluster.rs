@@ -10,7 +10,7 @@ use hathi_rest::client::{ClientSettings, HttpClient};
 use hathi_rest::cluster::ClusterDocument;
 use hathi_route::api_url::ApiUrl;
 use hathi_secret::{Authority, NodeFile};
-use http::Method;
+use http::{Method, StatusCode};
 use ipnet::IpNet;
 use serde_json::Value;
 use std::collections::BTreeSet;
@@ -96,7 +96,13 @@ impl Cluster {
         body: Option<&Value>,
     ) -> anyhow::Result<Value> {
         let url = self.api.with_path(path);
-        let answer = self.client.send(method, &url, body, deadline()).await?;
+        let by = deadline();
+        let mut answer = self.client.send(method.clone(), &url, body, by).await?;
+        // Another machine has changed the configuration at the same time, and nothing was stored.
+        while answer.status == StatusCode::CONFLICT && !by.left().is_zero() {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            answer = self.client.send(method.clone(), &url, body, deadline()).await?;
+        }
         let text = String::from_utf8_lossy(&answer.body);
         let first_line =
             hathi_ctl::console::escape_controls(text.lines().next().unwrap_or_default());
