@@ -27,6 +27,10 @@ pub(crate) struct ServerInfo {
     /// True if the server has been a replica.
     pub promoted: bool,
     pub writable: bool,
+    /// It is a part of a Redis Cluster, in which a key can move to a server whose age says nothing about it.
+    pub is_cluster: bool,
+    /// Number of replicas that are connected.
+    pub replicas: u32,
     /// The eviction policy, if the server deletes keys when its memory is full.
     /// It could then delete the lock before the lease has ended.
     pub evicts: Option<String>,
@@ -44,6 +48,8 @@ impl ServerInfo {
             uptime_ms: field("uptime_in_seconds").parse::<u64>().unwrap_or(0) * 1_000,
             promoted: former.bytes().any(|byte| byte != b'0'),
             writable: field("role") == "master" && field("loading") != "1",
+            is_cluster: field("cluster_enabled") == "1",
+            replicas: field("connected_slaves").parse().unwrap_or(0),
             evicts: Some(field("maxmemory_policy"))
                 .filter(|rule| !rule.is_empty() && rule != "noeviction")
                 .filter(|_| field("maxmemory") != "0"),

@@ -6,7 +6,7 @@
 //!   │ Dcs
 //! Redis ── store, lock, records ──> server: one connection, one deadline per call ──> Redis
 //!   │                                 ├─ failover_safety: when a server may give the lock away
-//!   │                                 └─ sentinel: finds the writable server
+//!   │                                 └─ sentinel: finds the writable server, and counts its replicas
 //!   └─ reads as `Watched` <── copy of all keys <── watcher: a subscription, and a timer for the next expiry
 //! ```
 //! [`open`] makes a [`Redis`] from a [`RedisSection`], which may name [`RedisSentinels`].

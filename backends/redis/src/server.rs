@@ -2,16 +2,16 @@
 
 use crate::config::Credentials;
 use crate::failover_safety::{FailoverSafety, ServerInfo};
-use crate::sentinel::{self, SentinelError};
+use crate::sentinel::{ReplicaCounts, Sentinel, SentinelError, reset_advice};
 use crate::transport::RedisTransport;
 use hathi_dcs::kv::RetryBackoff;
 use hathi_dcs::sections::RedisSection;
-use hathi_dcs::{ActiveCredentials, DcsError, Deadline, boottime};
+use hathi_dcs::{ActiveCredentials, DcsError, Deadline, ServerStatus, boottime};
 use parking_lot::Mutex as StdMutex;
 use redis::aio::MultiplexedConnection;
 use redis::{ErrorKind, RedisError, Script, Value};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 use tokio::sync::Mutex;
 use tokio::time::timeout;
@@ -61,8 +61,7 @@ pub(crate) struct Servers {
     current: AtomicUsize,
     /// The server that Sentinel named last.
     sentinel_master: StdMutex<Option<(String, u16)>>,
-    /// Number of replicas that must have a write.
-    replicas: AtomicU32,
+    replica_counts: StdMutex<ReplicaCounts>,
     connection: Mutex<Option<Connection>>,
 }
 
@@ -71,6 +70,8 @@ pub(crate) struct Servers {
 pub(crate) struct Connection {
     redis: MultiplexedConnection,
     identity: String,
+    /// Number of replicas that must have a write.
+    replicas: u32,
     /// Those with which it logged in.
     credentials: Arc<Credentials>,
 }
@@ -112,7 +113,9 @@ impl Servers {
         let first = config.clone();
         Self {
             credentials: ActiveCredentials::new(move || Credentials::read(&first)),
-            replicas: AtomicU32::new(config.replicas),
+            replica_counts: StdMutex::new(ReplicaCounts::new(
+                config.sentinels.as_ref().map_or(0, |all| all.hosts.len()),
+            )),
             config,
             prefix,
             script: Script::new(STORE_SCRIPT),
@@ -156,43 +159,74 @@ impl Servers {
         Ok(self.current_credentials()?.transport(&host, port))
     }
 
-    /// Asks Sentinel for the writable server, if there are Sentinels.
-    async fn locate_master(&self, credentials: &Credentials) -> Result<(), RequestError> {
-        let Some(sentinels) = &self.config.sentinels else { return Ok(()) };
+    /// Asks Sentinel for the writable server, if there are Sentinels. Returns how many replicas make a majority with it.
+    async fn locate_master(&self, credentials: &Credentials) -> Result<u32, RequestError> {
+        let Some(sentinels) = &self.config.sentinels else { return Ok(0) };
         let index = self.current.load(Ordering::Relaxed);
-        let reply = sentinel::query_master(sentinels, credentials, index, MIN_ATTEMPT_TIMEOUT);
-        let reply = match reply.await {
-            Ok(reply) => reply,
-            Err(SentinelError::NotNow(why)) => return Err(RequestError::NotNow(why)),
-            Err(SentinelError::Failed(error)) => return Err(self.classify_error(&error, false)),
+        let ask = async {
+            Sentinel::connect(sentinels, credentials, index, MIN_ATTEMPT_TIMEOUT)
+                .await?
+                .find_master()
+                .await
         };
-        // Sentinel may know fewer servers than there are, but never more. So the number never decreases.
-        self.replicas.fetch_max(reply.min_replicas, Ordering::Relaxed);
-        *self.sentinel_master.lock() = Some(reply.server);
-        Ok(())
+        let (server, replicas) = ask.await.map_err(|why| match why {
+            SentinelError::NotNow(why) => RequestError::NotNow(why),
+            SentinelError::Failed(error) => self.classify_error(&error, false),
+        })?;
+        *self.sentinel_master.lock() = Some(server);
+        Ok(self.replica_counts.lock().record(index, replicas))
+    }
+
+    /// Returns the servers as the first Sentinel that answers sees them; none without such a Sentinel.
+    pub async fn list(&self, by: Deadline) -> Result<Vec<ServerStatus>, DcsError> {
+        let Some(sentinels) = &self.config.sentinels else { return Ok(Vec::new()) };
+        let (credentials, first) =
+            (self.current_credentials()?, self.current.load(Ordering::Relaxed));
+        for index in first..first + sentinels.hosts.len() {
+            let ask = async {
+                Sentinel::connect(sentinels, &credentials, index, MIN_ATTEMPT_TIMEOUT)
+                    .await?
+                    .list_servers()
+                    .await
+            };
+            if let Ok(Ok(servers)) = timeout(by.left() / 2, ask).await {
+                return Ok(servers);
+            }
+        }
+        Ok(Vec::new())
     }
 
     async fn connect(&self) -> Result<Connection, RequestError> {
         let credentials = self.current_credentials().map_err(RequestError::Final)?;
-        self.locate_master(&credentials).await?;
+        let mut replicas = self.locate_master(&credentials).await?.max(self.config.replicas);
         let transport =
             self.transport().map_err(RequestError::Final)?.connect(MIN_ATTEMPT_TIMEOUT, None).await;
         let mut connection = transport.map_err(|error| self.classify_error(&error, false))?;
         let info = redis::cmd("INFO").query_async::<String>(&mut connection).await;
         let server = ServerInfo::parse(&info.map_err(|error| self.classify_error(&error, false))?);
+        let unusable =
+            |why| Err(RequestError::Final(DcsError::NotRetriable { store: self.store(), why }));
+        if server.is_cluster {
+            return unusable(
+                "Redis Cluster is not supported; name a server with cluster-enabled no, or its Sentinels".to_owned(),
+            );
+        }
         if !server.writable {
             return Err(RequestError::NotNow("it is a replica, or still loading".to_owned()));
         }
         if let Some(rule) = &server.evicts {
-            let why = format!(
+            return unusable(format!(
                 "maxmemory-policy is {rule}: the lock could be thrown away when memory is full; \
                  set it to noeviction"
-            );
-            return Err(RequestError::Final(DcsError::NotRetriable { store: self.store(), why }));
+            ));
+        }
+        if self.config.sentinels.is_some() {
+            // For a moment after a reset, Sentinel knows no replica.
+            replicas = replicas.max(server.replicas.div_ceil(2));
         }
         self.safety.record_connection(&server);
         let mut connection =
-            Connection { redis: connection, identity: server.identity, credentials };
+            Connection { redis: connection, identity: server.identity, replicas, credentials };
         if !self.safety.knows_primary_since(&connection.identity) {
             self.probe(&mut connection).await?;
         }
@@ -219,7 +253,7 @@ impl Servers {
 
     /// Waits until enough replicas have what this connection wrote before.
     async fn wait_for_replicas(&self, connection: &mut Connection) -> Result<(), RequestError> {
-        let required = i64::from(self.replicas.load(Ordering::Relaxed));
+        let required = i64::from(connection.replicas);
         if required > 0 {
             let wait =
                 redis::cmd("WAIT").arg(required).arg(REPLICA_TIMEOUT.as_millis() as u64).to_owned();
@@ -228,8 +262,15 @@ impl Servers {
                 .await
                 .map_err(|error| self.classify_error(&error, true))?;
             if confirmed < required {
+                let sentinels = self
+                    .config
+                    .sentinels
+                    .as_ref()
+                    .filter(|_| connection.replicas > self.config.replicas);
+                let advice =
+                    sentinels.map(|it| format!(" ({})", reset_advice(it))).unwrap_or_default();
                 return Err(RequestError::Unknown(format!(
-                    "{confirmed} of {required} replicas have it"
+                    "{confirmed} of {required} replicas have it{advice}"
                 )));
             }
         }
@@ -253,7 +294,7 @@ impl Servers {
         args: &[String],
     ) -> Result<ScriptReply, RequestError> {
         let load = args.first().is_some_and(|op| op == "load");
-        if load && self.replicas.load(Ordering::Relaxed) > 0 {
+        if load && connection.replicas > 0 {
             // A read proves nothing, because this server may have been replaced.
             self.probe(&mut connection).await?;
         }

@@ -8,7 +8,7 @@ use hathi_dcs::kv::{KvDcs, KvStore, OwnWrites, WatchNotifier};
 use hathi_dcs::sections::RedisSection;
 use hathi_dcs::{
     CitusGroup, ClusterView, ClusterViews, DcsError, Deadline, GroupViews, MemberName, Millis,
-    PendingCredentials, Renewable, Scope, Timing, boottime,
+    PendingCredentials, Renewable, Scope, ServerStatus, Timing, boottime,
 };
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -192,5 +192,9 @@ impl KvStore for RedisStore {
     async fn watch_once(&self, notifier: &WatchNotifier, was_established: &mut bool) -> String {
         let ended = self.follow_keys(notifier, was_established).await;
         ended.err().unwrap_or_else(|| "the subscription ended".to_owned())
+    }
+
+    async fn servers(&self, by: Deadline) -> Result<Vec<ServerStatus>, DcsError> {
+        self.servers.list(by).await
     }
 }

@@ -28,6 +28,8 @@ pub struct RedisOptions {
     pub replicas: usize,
     /// Starts three Sentinels, which promote another server a second after the writable one died.
     pub sentinels: bool,
+    /// With `cluster-enabled yes`.
+    pub is_cluster: bool,
 }
 
 /// Redis servers of their own, ended and removed when dropped; the first is the writable one.
@@ -203,6 +205,14 @@ impl StoreServers for Redis {
             };
             if let Some(password) = &self.options.password {
                 command.args(["--requirepass", password]);
+            }
+            if self.options.is_cluster {
+                command.args([
+                    "--cluster-enabled",
+                    "yes",
+                    "--cluster-port",
+                    &free_port().to_string(),
+                ]);
             }
             if i > 0 {
                 command.args(["--replicaof", "127.0.0.1", &self.ports[0].to_string()]);

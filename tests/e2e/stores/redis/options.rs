@@ -1,12 +1,13 @@
-//! Passwords and certificates.
+//! Passwords, rights, certificates, and servers that cannot be used.
 
 use super::harness::{TIMING, backend, config};
+use futures::StreamExt;
 use hathi_dcs::conformance::certificates::{
     ClientCertificates, both_sides_verify_certificates, renewed_certificates_are_used,
 };
 use hathi_dcs::conformance::{soon, until};
 use hathi_dcs::sections::{RedisSection, RedisTlsSection};
-use hathi_dcs::{Dcs, DcsError, Freshness, MemberData, Renewable, Secret};
+use hathi_dcs::{Change, Dcs, DcsError, Expect, Freshness, MemberData, Renewable, Secret, Timing};
 use hathi_test_support::{Redis, RedisOptions};
 
 /// Without the right password every call is refused, which proves nothing about the lock.
@@ -88,4 +89,42 @@ async fn a_new_login_is_used_when_the_old_one_is_refused() {
     me.prepare_credentials(&login("new")).expect("a login").apply();
     set_user("old -@all");
     me.renew_leader(soon()).await.expect("the new login");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn redis_cluster_is_refused() {
+    let redis = Redis::start(RedisOptions { is_cluster: true, ..RedisOptions::default() }).await;
+    let refused = backend(config(&redis), "a", TIMING).load(Freshness::Latest, soon()).await;
+    let Err(DcsError::NotRetriable { why, .. }) = refused else { panic!("{refused:?}") };
+    assert!(why.starts_with("Redis Cluster is not supported"), "{why}");
+}
+
+/// Each operation of the script, the wait for a replica and the watch leave no refusal in the server's log.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_documented_rights_suffice() {
+    let redis = Redis::start(RedisOptions { replicas: 1, ..RedisOptions::default() }).await;
+    let page = std::fs::read_to_string(crate::checkout().join("docs/stores.md")).unwrap();
+    let line =
+        page.lines().map(str::trim).find(|it| it.starts_with("ACL SETUSER")).expect("the rule");
+    let said = Redis::asks(redis.port(0), &[&line.replace("main", "batman")]).expect("it obeys");
+    assert_eq!(said, "+OK\r\n");
+    let (username, password) = (Some("hathi".to_owned()), Some(Secret::new("PASSWORD")));
+    let hosts = config(&redis).hosts[..1].to_vec();
+    let section = RedisSection { hosts, username, password, db: 1, replicas: 1, ..config(&redis) };
+    let me = backend(section, "a", Timing { ttl: 3, ..TIMING });
+    until("the new server gives a lock", || async { me.acquire_leader(soon()).await.ok() }).await;
+    let mut changes = me.watch();
+    let begun = tokio::time::timeout(soon().left(), changes.next()).await;
+    assert_eq!(begun.expect("a subscription"), Some(Change::Everything));
+    me.write_member(&MemberData::default(), soon()).await.expect("a record");
+    me.write_config(&serde_json::Map::new(), Expect::Anything, soon())
+        .await
+        .expect("a lasting key");
+    me.take_leader(soon()).await.expect("the lock");
+    me.renew_leader(soon()).await.expect("a renewal");
+    me.load(Freshness::Latest, soon()).await.expect("a read");
+    assert_eq!(me.list_clusters(soon()).await.expect("a list").len(), 1);
+    me.release_leader(None, soon()).await.expect("a release");
+    me.delete_cluster(soon()).await.expect("a removal");
+    assert_eq!(Redis::asks(redis.port(0), &["ACL", "LOG"]).expect("it obeys"), "*0\r\n");
 }

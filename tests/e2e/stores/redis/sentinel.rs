@@ -1,4 +1,4 @@
-//! Three real Sentinels for a server with two replicas.
+//! Three real Sentinels for a server with replicas.
 
 use super::harness::backend;
 use hathi_dcs::conformance::{addresses, soon, until};
@@ -9,8 +9,8 @@ use hathi_test_support::{REDIS_MASTER, Redis, RedisOptions, StoreServers};
 /// Longer than Sentinel needs to promote a server.
 const TIMING: Timing = Timing { ttl: 30, loop_wait: 1, retry_timeout: 3 };
 
-async fn trio() -> (Redis, RedisSection) {
-    let options = RedisOptions { replicas: 2, sentinels: true, ..RedisOptions::default() };
+async fn with_replicas(replicas: usize) -> (Redis, RedisSection) {
+    let options = RedisOptions { replicas, sentinels: true, ..RedisOptions::default() };
     let redis = Redis::start(options).await;
     let sentinels = RedisSentinels {
         hosts: addresses(redis.sentinel_ports().iter().map(|port| format!("127.0.0.1:{port}"))),
@@ -31,7 +31,7 @@ fn named(redis: &Redis, sentinel: usize) -> String {
 /// comes back as a replica.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_promoted_server_is_found() {
-    let (mut redis, config) = trio().await;
+    let (mut redis, config) = with_replicas(2).await;
     let (a, b) = (backend(config.clone(), "a", TIMING), backend(config, "b", TIMING));
     until("it is given away", || async { a.acquire_leader(soon()).await.ok() }).await;
     let status = Status { optime: Lsn(55), ..Status::default() };
@@ -84,10 +84,36 @@ async fn a_promoted_server_is_found() {
 /// lock.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_unknown_name_is_reported() {
-    let (_redis, mut config) = trio().await;
+    let (_redis, mut config) = with_replicas(2).await;
     config.sentinels.as_mut().expect("three of them").master = "other".to_owned();
     let a = backend(config, "a", TIMING);
     let answer = a.load(Freshness::Latest, Deadline::in_ms(1_500)).await;
     let Err(DcsError::Unreachable { why, .. }) = answer else { panic!("{answer:?}") };
     assert!(why.contains("knows no server by the name \"other\""), "{why}");
+}
+
+/// Sentinel remembers replicas that are gone. They are shown and counted, until the advised command makes it forget them.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn replicas_that_are_gone_count_until_a_reset() {
+    let (mut redis, config) = with_replicas(4).await;
+    let a = backend(config, "a", TIMING);
+    let write = async |lsn, by| {
+        a.write_status(&Status { optime: Lsn(lsn), ..Status::default() }, Expect::Anything, by)
+            .await
+    };
+    write(1, soon()).await.expect("a healthy store");
+    (2..=4).for_each(|which| redis.kill_member(which));
+    let advice = format!("SENTINEL RESET {REDIS_MASTER}");
+    let why = write(2, Deadline::in_ms(4_000)).await.expect_err("two of five").to_string();
+    assert!(why.contains("1 of 2 replicas") && why.contains(&advice), "{why}");
+    until("three of five are shown as dead", || async {
+        let servers = a.servers(soon()).await.expect("a list");
+        let dead = servers.iter().flat_map(|it| &it.error).filter(|why| why.contains(&advice));
+        (servers.len() == 5 && servers[0].is_leader && dead.count() == 3).then_some(())
+    })
+    .await;
+    for port in redis.sentinel_ports() {
+        assert_eq!(Redis::asks(port, &[&advice]).expect("it obeys"), ":1\r\n");
+    }
+    write(3, soon()).await.expect("two of two");
 }
