@@ -45,7 +45,8 @@ impl Endpoints {
             let endpoint = Endpoint::new(address.clone());
             let ask = async {
                 let mut client = self.connect(&endpoint).await?;
-                Ok((client.status().await.map_err(|why| why.to_string())?, client))
+                let answer = ask_status(&mut client, member.id(), key).await;
+                Ok((answer.map_err(|why| why.to_string())?, client))
             };
             let answer = timeout(by.left().min(STATUS_TIMEOUT), ask).await;
             let name = member.name().to_owned();
@@ -56,20 +57,11 @@ impl Endpoints {
                 ..StoreServer::default()
             };
             match answer.unwrap_or_else(|_| Err("no answer in time".to_owned())) {
-                Ok((status, client)) => ServerStatus {
-                    server,
-                    error: None,
-                    is_leader: status.leader() == member.id(),
-                    log_index: Some(status.raft_index()),
-                    obstacle: status.errors().first().cloned(),
-                    uncompacted_revisions: match status
-                        .header()
-                        .filter(|_| status.leader() == member.id())
-                    {
-                        Some(header) => find_uncompacted(client, key, header.revision(), by).await,
-                        None => None,
-                    },
-                },
+                Ok(((status, Some(revision)), client)) => {
+                    let uncompacted_revisions = find_uncompacted(client, key, revision, by).await;
+                    ServerStatus { server, uncompacted_revisions, ..status }
+                }
+                Ok(((status, None), _)) => ServerStatus { server, ..status },
                 Err(why) => ServerStatus { server, error: Some(why), ..ServerStatus::default() },
             }
         });
@@ -85,6 +77,26 @@ impl Endpoints {
             Err(crate::endpoints::ConnectError::Config(why)) => Err(why),
         }
     }
+}
+
+/// Returns the state of the server with this `id`, and its revision unless it is known to follow.
+async fn ask_status(
+    client: &mut etcd_client::Client,
+    id: u64,
+    key: &str,
+) -> Result<(ServerStatus, Option<i64>), etcd_client::Error> {
+    let status = match client.status().await {
+        // etcd 3.5.30 and 3.6.0 to 3.6.11 tell it only to the role root. This read succeeds only with a majority.
+        Err(etcd_client::Error::GRpcStatus(why)) if why.code() == tonic::Code::PermissionDenied => {
+            let read = client.get(key, None).await?;
+            return Ok((ServerStatus::default(), read.header().map(|it| it.revision())));
+        }
+        answer => answer?,
+    };
+    let (is_leader, log_index) = (status.leader() == id, Some(status.raft_index()));
+    let obstacle = status.errors().first().cloned();
+    let revision = status.header().filter(|_| is_leader).map(|it| it.revision());
+    Ok((ServerStatus { is_leader, log_index, obstacle, ..ServerStatus::default() }, revision))
 }
 
 /// Returns the current `revision` if the one at half of it can still be read. etcd does not tell its settings.

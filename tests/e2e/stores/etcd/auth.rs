@@ -204,3 +204,19 @@ async fn a_new_password_is_used_when_the_old_one_is_refused() {
     let view = a.load(Freshness::Latest, soon()).await.expect("the new password");
     assert_eq!(view.leader_name(), Some(&"a".into()));
 }
+
+/// etcd 3.5.30 and 3.6.0 to 3.6.11 refuse `Status` to such a user; `HATHI_ETCD` can name one of them.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_servers_answer_a_user_without_the_role_root() {
+    let (etcd, config, mut admin) = guarded_with(EtcdOptions::new(EtcdVersion::V35, 1)).await;
+    let _root = switch_on(&etcd, &mut admin).await;
+    let a = backend(config, "a", TIMING);
+    for n in 1..=3 {
+        a.write_status(&status(n), Expect::Anything, soon()).await.expect("the right password");
+    }
+    let servers = a.servers(soon()).await.expect("a list");
+    let found = Vec::from_iter(
+        servers.iter().map(|it| (it.takes_part(), it.uncompacted_revisions.is_some())),
+    );
+    assert_eq!(found, [(true, true)], "{servers:?}");
+}
