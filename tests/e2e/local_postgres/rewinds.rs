@@ -244,3 +244,36 @@ async fn standbys_past_a_fork_are_rewound(major: u32, programs: &Path) {
         assert!(node.try_sql("TABLE old_way").await.is_err(), "the old way is gone");
     }
 }
+
+/// Before PostgreSQL 15, the agent itself fetches WAL for a server whose configuration is outside of its data directory.
+#[tokio::test(flavor = "multi_thread")]
+async fn archived_wal_is_fetched_through_a_shell_on_14() {
+    let (alpha, beta) = (Node::new("alpha"), Node::new("beta"));
+    for node in [&alpha, &beta] {
+        node.change(|settings| settings.bin_dir = Some(postgresql::programs(14)));
+    }
+    alpha.change(|settings| settings.config_dir = alpha.dir.path().join("conf"));
+    alpha.pg.bootstrap().await.unwrap();
+    alpha.pg.post_bootstrap().await.unwrap();
+    alpha.slot("beta").await;
+    beta.pg.clone_from(&alpha.upstream(), CloneMethod::ConfiguredMethods).await.unwrap();
+    beta.pg.start(StartMode::AsStandby(Some(alpha.upstream())), soon()).await.unwrap();
+    beta.streams().await;
+    beta.pg.promote(&[], soon()).await.unwrap();
+    eventually("it takes writes", async || beta.try_sql("CREATE TABLE t()").await.is_ok()).await;
+    beta.pg.checkpoint(soon()).await.unwrap();
+    alpha.sql("CREATE TABLE old_way()").await;
+    let segment = alpha.sql("SELECT pg_walfile_name(pg_switch_wal() - 1)").await;
+    let (wal, archive) = (alpha.data().join("pg_wal"), alpha.dir.path());
+    for file in std::fs::read_dir(&wal).unwrap().flatten().filter(|it| it.path().is_file()) {
+        std::fs::copy(file.path(), archive.join(file.file_name())).unwrap();
+    }
+    stop(&alpha, StopMode::Fast, true, None).await;
+    alpha.exited().await;
+    std::fs::remove_file(wal.join(segment)).unwrap();
+    let file = alpha.pg.settings().config_file();
+    let line = format!("restore_command = 'case %f in *) cp {}/%f %p;; esac'\n", archive.display());
+    std::fs::write(&file, std::fs::read_to_string(&file).unwrap() + &line).unwrap();
+
+    alpha.pg.rewind(&beta.upstream()).await.unwrap();
+}

@@ -15,9 +15,9 @@ use hathi_postgres_data_dir::delta_stage::discard_stage;
 use hathi_postgres_data_dir::{major_version, orphaned_processes};
 use hathi_postgres_formats::control_file::ControlFile;
 use hathi_postgres_formats::wal_record::is_segment_name;
-use hathi_postgres_lifecycle::archiver::{Archiver, expand_placeholders};
+use hathi_postgres_lifecycle::archiver::{Archiver, shell_command};
 use hathi_postgres_lifecycle::single_user::SingleUserMode;
-use hathi_postgres_programs::subprocess::{ProcessOutput, SubprocessOptions, command_line};
+use hathi_postgres_programs::subprocess::{ProcessOutput, SubprocessOptions};
 use hathi_postgres_server::accepted_settings::parameter_check::read_parameter;
 use hathi_postgres_server::config_files::ConfigFiles;
 use hathi_postgres_server::directory::DataDirectory;
@@ -220,11 +220,9 @@ impl Rewinder {
             let missing = missing_segment(&ended.last_lines)
                 .filter(|segment| !by_itself && !restore.is_empty() && !fetched.contains(segment));
             let Some(segment) = missing else { return Err(without_foreign_lines(&ended)) };
-            // Split into words, not run by a shell.
-            let what = "restore_command";
-            let mut command = command_line(what, &expand_placeholders(&restore, &segment))?;
-            command.current_dir(&settings.data_dir);
-            SubprocessOptions::new(what).cancel(&self.server.cancel).run_script(command).await?;
+            let command = shell_command(&restore, &segment, &settings.data_dir);
+            let options = SubprocessOptions::new("restore_command").cancel(&self.server.cancel);
+            options.run_script(command).await?;
             fetched.push(segment);
         }
     }

@@ -237,8 +237,8 @@ impl Archiver {
     }
 }
 
-/// Returns `archive_command` for one file, as PostgreSQL would run it.
-fn shell_command(text: &str, name: &str, data_dir: &Path) -> Command {
+/// Returns `archive_command` or `restore_command` for one file of `pg_wal`, as PostgreSQL would run it.
+pub fn shell_command(text: &str, name: &str, data_dir: &Path) -> Command {
     let mut command = Command::new("sh");
     command.arg("-c").arg(expand_placeholders(text, name)).current_dir(data_dir);
     command
