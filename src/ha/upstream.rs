@@ -2,7 +2,7 @@
 
 use crate::context::Cycle;
 use crate::rules::cascade;
-use hathi_dcs::{Member, MemberName, Role, State};
+use hathi_dcs::{Member, MemberName, Role, State, Unfit};
 use hathi_model::upstream::Upstream;
 
 /// The member that `replicatefrom` names while WAL can come from it, else the leader. `None`: `nostream` is set, or the
@@ -36,9 +36,12 @@ pub fn is_promotion_pending(cycle: &Cycle<'_>) -> bool {
 const MAX_SOURCE_LAG: u64 = 1 << 30;
 
 /// The member to copy the data from: a running one with the tag `clonefrom` that is close to the leader, else the
-/// leader. One of these in this member's site goes before all others.
+/// leader. One of these in this member's site goes before all others. A member with a damaged page offers no copy, and
+/// every intact standby stands in for such a leader.
 pub fn clone_source(cycle: &Cycle<'_>) -> Option<Upstream> {
     let leader = cycle.view.leader_name()?;
+    let is_intact = |member: &&Member| !member.data.unfit.has(Unfit::DamagedPage);
+    let is_leader_intact = cycle.view.leader_member().as_ref().is_none_or(is_intact);
     let mut sources: Vec<_> = cycle
         .view
         .members
@@ -47,7 +50,8 @@ pub fn clone_source(cycle: &Cycle<'_>) -> Option<Upstream> {
             member.name != *leader
                 && member.name != *cycle.my_name()
                 && member.data.state == Some(State::Running)
-                && member.data.tag_is_truthy("clonefrom")
+                && is_intact(member)
+                && (member.data.tag_is_truthy("clonefrom") || !is_leader_intact)
                 && member.data.conn_url.is_some()
                 && member.data.replay_lsn.or(member.data.lsn()).is_none_or(|lsn| {
                     cycle.view.status.optime.0.saturating_sub(lsn.0) <= MAX_SOURCE_LAG
@@ -56,7 +60,7 @@ pub fn clone_source(cycle: &Cycle<'_>) -> Option<Upstream> {
         .collect();
     let is_local = |member: &&Member| member.data.site == cycle.settings.site;
     if cycle.settings.site.is_some()
-        && sources.iter().chain(&cycle.view.leader_member()).any(is_local)
+        && sources.iter().chain(&cycle.view.leader_member().filter(is_intact)).any(is_local)
     {
         sources.retain(is_local);
     }

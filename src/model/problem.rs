@@ -53,6 +53,10 @@ problem_kinds! {
     /// The data directory cannot be read, or a directory of the server cannot be written.
     DataDirectory = "data_directory", "PostgreSQL cannot work in that directory" =>
         "check its mount, its owner and its mode",
+    /// PostgreSQL has met a page with a wrong checksum.
+    DamagedPage = "damaged_page", "queries that need the page fail on this member" =>
+        ["check its disk; if it leads, switch over to an intact member; then ".into(), Run(Reinit),
+         " replaces its data".into()],
     /// pg_rewind or pg_basebackup would fail at a file in the data directory.
     StrayFile = "stray_file", "a rewind or a copy may fail, as after a failover" =>
         "move it out of the data directory, or give it to the server's user",
@@ -62,9 +66,10 @@ problem_kinds! {
     /// The last start of PostgreSQL failed.
     Start = "start", "this member serves no clients" =>
         "see PostgreSQL's log",
-    /// PostgreSQL did not start with the configured parameters, and runs with earlier values.
+    /// PostgreSQL refuses a configured value or access rule, or did not start with it.
     Parameters = "parameters", "a configured value is not in force" =>
-        "the agent's log has the reason; correct the configuration, or remove the cause and restart this member",
+        "the logs of the agent and of PostgreSQL have the reason; correct the configuration, or remove the cause and \
+         restart this member",
     /// PostgreSQL runs and does not answer.
     Unresponsive = "unresponsive", "clients of this member may wait" =>
         "look at its processes, its disk and its log",
@@ -119,7 +124,7 @@ problem_kinds! {
          after a change of its files",
     /// A certificate expires soon, or has expired.
     Certificate = "certificate", "connections fail once it has expired" =>
-        "replace it and reload the agent; `hathi renew-certificate` with the file of this node does both for a \
+        "replace it and reload the agent; `hathi renew-certificate FILE` with the file of this node does both for a \
          certificate of `hathi init`",
     /// A fault of this machine or of this agent keeps the member from leading.
     CannotLead = "cannot_lead", "no failover can go to this member" =>
@@ -207,7 +212,8 @@ problem_kinds! {
          commit or roll back a transaction of Citus by hand",
     /// A worker has gone on with its old data after the other groups were restored.
     CitusRestore = "citus_restore", "distributed transactions may be half committed" =>
-        "stop the applications, and run `hathi ctl restore --again --time` with that time; it removes all later commits",
+        "stop the applications, and run `hathi ctl restore --again --time TIME` with that time; it removes all later \
+         commits",
     /// Citus's coordinator commits without a synchronous standby.
     CitusSynchronous = "citus_synchronous", "the groups may disagree after a failover" =>
         "start a standby in group 0, set synchronous_mode there, and leave synchronous_commit on; \

@@ -80,6 +80,9 @@ fn draw_defects(world: &mut World, random: &mut Random) {
             | Unfit::Collation
             | Unfit::Difference
             | Unfit::Port
+            | Unfit::DamagedPage
+            | Unfit::Script
+            | Unfit::Replay
             | Unfit::DiskWrite) => world.at(40 * SECOND, move |world| {
                 let agent = world.nodes[node].agent.as_ref().expect("a calm cluster");
                 agent.check_results.change(&agent.events, |it| it.fitness = reason.into());

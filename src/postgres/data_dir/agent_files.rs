@@ -9,6 +9,8 @@ use std::ffi::OsStr;
 pub const DYNAMIC_CONFIG_FILE: &str = "patroni.dynamic.json";
 /// The cluster's operations. Copies have it, because an agent must find the programs of upgraded data before it reads the DCS.
 pub const OPERATIONS_FILE: &str = "hathi.operation";
+/// How clients reach the cluster. Backups have it, for a rebuild.
+pub const CLIENTS_FILE: &str = "hathi.clients";
 /// Says why diverged data are kept.
 pub const DIVERGED_DATA_FILE: &str = "hathi.kept";
 /// Is written to see whether the disk works.
@@ -35,6 +37,8 @@ pub const UNUSED_COPY_FILE: &str = "pgsql_tmp.hathi.unused_copy";
 /// Has what must outlast a rewind, if there is no place beside the data directory. pg_rewind removes all that its source
 /// lacks, but leaves a path with `.DS_Store` alone, since the minor releases of May 2024.
 pub const KEPT_DIR: &str = "pgsql_tmp.hathi.kept.DS_Store";
+/// Names the databases in which PostgreSQL has met a damaged page. It outlasts a rewind as [`KEPT_DIR`] does.
+pub const DAMAGE_FILE: &str = "pgsql_tmp.hathi.damage.DS_Store";
 /// Marks an unfinished rewind. The timeline and the name of the source follow.
 pub const REWIND_PREFIX: &str = "pgsql_tmp.hathi.rewind.";
 

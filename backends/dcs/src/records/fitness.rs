@@ -47,6 +47,12 @@ wire_names! {
         Port = "port",
         /// No file can be written in one of its directories.
         DiskWrite = "disk_write",
+        /// PostgreSQL has met a page with a wrong checksum here.
+        DamagedPage = "damaged_page",
+        /// Its `pre_promote` cannot be run.
+        Script = "script",
+        /// It receives WAL and replays none, which a promotion would have to.
+        Replay = "replay",
     }
 }
 
@@ -81,6 +87,9 @@ impl Unfit {
             Self::Difference => (ComesLast, "differs from the leader"),
             Self::Port => (ComesLast, "accepts no connection from the other members"),
             Self::DiskWrite => (ComesLast, "cannot write in one of its directories"),
+            Self::DamagedPage => (ComesLast, "has a damaged page"),
+            Self::Script => (ComesLast, "cannot run its pre_promote"),
+            Self::Replay => (ComesLast, "has a replay that hangs"),
         }
     }
 

@@ -25,6 +25,11 @@ SELECT count(*) AS used, current_setting('max_connections')::int - current_setti
  - coalesce(current_setting('reserved_connections', true)::int, 0) AS limit
 FROM pg_stat_get_activity(NULL) WHERE backend_type = 'client backend'";
 
+/// The row without a name is that of the catalogs that all databases share.
+const DAMAGED_DATABASES: &str = "\
+SET LOCAL lock_timeout = 20;
+SELECT coalesce(quote_ident(datname), 'global') AS database FROM pg_stat_database WHERE checksum_failures > 0";
+
 /// Lists the oldest transactions, except those that a client repeats within seconds.
 const OLD_TRANSACTIONS: &str = "\
 SET LOCAL lock_timeout = 20;
@@ -208,6 +213,28 @@ impl Monitor {
         let row = self.query_open_session(CONNECTION_USE).await?.pop()?;
         let number = |column| text(&row, column)?.parse().ok();
         Some(ConnectionUse { used: number("used")?, limit: number("limit")? })
+    }
+
+    /// Returns the databases in which a checksum has failed since their statistics began; `None`: the server does not
+    /// answer.
+    pub async fn damaged_databases(&self) -> Option<Vec<String>> {
+        let rows = self.query_open_session(DAMAGED_DATABASES).await?;
+        Some(rows.iter().filter_map(|row| text(row, "database")).map(str::to_owned).collect())
+    }
+
+    /// Returns a text that changes with the password or an attribute of a role with which the members log in to each
+    /// other; `None`: the server does not answer.
+    pub async fn roles_digest(&self) -> Option<String> {
+        let settings = self.server.settings();
+        let logins = [&settings.replication, settings.rewind_login()];
+        let names = logins.map(|login| login.username.clone().unwrap_or_default());
+        let sql = format!(
+            "SET LOCAL lock_timeout = 20; SELECT sha256(convert_to(string_agg(r::text, '' ORDER BY oid), 'UTF8')) \
+             AS digest FROM pg_authid r WHERE rolname IN ({})",
+            literal_list(&names)
+        );
+        let row = self.query_open_session(&sql).await?.pop()?;
+        Some(text(&row, "digest").unwrap_or_default().to_owned())
     }
 
     /// Returns the clients' old transactions, the oldest first; `None`: the server does not answer.

@@ -134,6 +134,13 @@ impl Supervisor {
         Some(replay)
     }
 
+    /// True if the replay waits for sessions, which the agent ends when it needs this standby; `None`: the server does not
+    /// answer.
+    pub async fn has_replay_conflict(&self) -> Option<bool> {
+        let replay = self.read_replay(Deadline::in_ms(QUERY_LIMIT_MS)).await?;
+        Some(!matches!(replay.wait, ReplayWait::Work | ReplayWait::Rest))
+    }
+
     /// Waits until the standby has replayed what it has received, or can replay no more. Also returns if the server does
     /// not answer, and after five minutes.
     pub(crate) async fn await_replay_end(&self) {

@@ -10,6 +10,8 @@ use hathi_dcs::{Deadline, Lsn, State};
 use hathi_disk::on_disk;
 use hathi_model::delta_copy::{DeltaReason, DeltaRequest};
 use hathi_pgclient::conninfo::ServerAddress;
+use hathi_postgres_data_dir::agent_files::DAMAGE_FILE;
+use hathi_postgres_data_dir::blocking::run_blocking;
 use hathi_postgres_data_dir::delta_stage::Stage;
 use hathi_postgres_data_dir::disk_space::copied_bytes;
 use hathi_postgres_data_dir::{major_version, unfinished_rewind};
@@ -154,7 +156,9 @@ impl DeltaCopier {
         let checked = SubprocessOptions::new("pg_checksums").quiet().run(command).await;
         let checked = checked.map_err(|why| why.to_string())?;
         if checked.status.success() {
-            return Ok(());
+            let known_damage = settings.data_dir.join(DAMAGE_FILE);
+            let removed = run_blocking(move || hathi_disk::remove(&known_damage)).await;
+            return removed.transpose().map(drop).map_err(|why| why.to_string());
         }
         let error = checked.last_lines.lines().find(|line| line.contains("error: "));
         Err(format!("the data here may be damaged: {}", error.unwrap_or("pg_checksums failed")))
