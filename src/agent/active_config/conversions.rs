@@ -67,13 +67,23 @@ fn postgres_url(address: &config::Address, database: &str) -> String {
     format!("postgres://{address}/{database}")
 }
 
-/// Returns the address at which other members reach PostgreSQL now. A changed port of `postgresql.listen` is
-/// in force only after the next start; `port` is the one in force, if the server runs.
-pub(super) fn url_in_force(local: &Local, database: &str, port: Option<u16>) -> String {
+/// Returns the address at which other members reach PostgreSQL now. A changed `postgresql.listen` is in force only after
+/// the next start, so until then the `host` that was published last stays. `in_force` has the addresses and the port of a
+/// server that runs.
+pub(super) fn url_in_force(
+    local: &Local,
+    database: &str,
+    in_force: Option<(String, u16)>,
+    host: &mut String,
+) -> String {
     let (listen, connect) = (&local.postgresql.listen, &local.postgresql.connect_address);
+    let (hosts, port) = in_force.unzip();
+    if hosts.is_none_or(|hosts| hosts == listen.hosts_text()) {
+        host.clone_from(&connect.host);
+    }
     // If `connect_address` has another port, a proxy forwards the connections.
     let port = port.filter(|_| connect.port == listen.port).unwrap_or(connect.port);
-    postgres_url(&config::Address { port, ..connect.clone() }, database)
+    postgres_url(&config::Address { host: host.clone(), port }, database)
 }
 
 pub(super) fn remote_primary(remote: &config::StandbyCluster, database: &str) -> RemotePrimary {
@@ -119,17 +129,20 @@ mod tests {
     }
 
     #[test]
-    fn a_new_port_is_published_when_it_is_in_force() {
+    fn a_new_address_is_published_when_it_is_in_force() {
         let mut local = local();
-        for (port, connect, expected) in [
-            (None, 5432, 5432),
-            (Some(5432), 5432, 5432),
-            (Some(5433), 5432, 5433),
-            (Some(5433), 6432, 6432),
+        let configured = local.postgresql.listen.hosts_text();
+        for (in_force, connect, expected) in [
+            (None, 5432, "127.0.0.1:5432"),
+            (Some((&*configured, 5432)), 5432, "127.0.0.1:5432"),
+            (Some((&*configured, 5433)), 5432, "127.0.0.1:5433"),
+            (Some((&*configured, 5433)), 6432, "127.0.0.1:6432"),
+            (Some(("10.0.0.9", 5432)), 5432, "former:5432"),
         ] {
             local.postgresql.connect_address.port = connect;
-            let url = format!("postgres://127.0.0.1:{expected}/app");
-            assert_eq!(url_in_force(&local, "app", port), url, "{port:?} {connect}");
+            let listen = in_force.map(|(hosts, port)| (hosts.to_owned(), port));
+            let url = url_in_force(&local, "app", listen, &mut "former".to_owned());
+            assert_eq!(url, format!("postgres://{expected}/app"), "{in_force:?} {connect}");
         }
     }
 

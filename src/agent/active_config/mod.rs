@@ -74,6 +74,8 @@ struct ActiveState {
     /// agree on it, and the DCS has to support it.
     configured: config::Settings,
     settings: Arc<HaSettings>,
+    /// The host at which the other members reach PostgreSQL.
+    published_host: String,
     /// The content of the cache file.
     cached: Option<Map<String, Value>>,
     /// A task ran at the last update of the cache.
@@ -126,6 +128,7 @@ impl ActiveConfig {
         let agent = consumers.postgres.data_dir.agent_id();
         let settings = Arc::new(ha_settings(&local, &configured, leases, source, agent));
         let state = ActiveState {
+            published_host: local.postgresql.connect_address.host.clone(),
             local,
             dynamic,
             source,
@@ -210,6 +213,7 @@ impl ActiveConfig {
             }
             self.extend_lease_first(&state, for_loop.timing);
             *state = ActiveState {
+                published_host: std::mem::take(&mut state.published_host),
                 local,
                 dynamic,
                 source,
@@ -277,11 +281,12 @@ impl Configuration for ActiveConfig {
         if self.state.lock().leases.longest != longest {
             self.change_lease_limits(|leases| leases.longest = longest);
         }
-        let port = self.consumers.postgres.data_dir.port_in_force();
+        let listen = self.consumers.postgres.data_dir.listen_in_force();
         let mut former_agents = self.consumers.postgres.data_dir.agent_ids();
         let agent = former_agents.pop();
-        let state = self.state.lock();
-        let conn_url = url_in_force(&state.local, &state.configured.postgresql.database, port);
+        let state = &mut *self.state.lock();
+        let database = &state.configured.postgresql.database;
+        let conn_url = url_in_force(&state.local, database, listen, &mut state.published_host);
         let has_moved = agent != state.settings.agent || !former_agents.is_empty();
         if conn_url == state.settings.conn_url && !has_moved {
             return state.settings.clone();

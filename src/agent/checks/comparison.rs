@@ -205,6 +205,7 @@ impl Check for Comparison {
         }
         // This much needs no answer of any server.
         parts.findings.report(Self::NAME, Vec::from_iter(self.problem(&self.inputs.intended)));
+        let is_led_by_patroni = leader(snapshot).is_some_and(|it| it.data.agent.is_none());
         let leader = leader(snapshot).filter(|it| is_leader(it) || it.data.profile.is_some());
         if let Some(leader) = leader {
             if before.leader != self.inputs.leader && before.own_hash.is_some() {
@@ -219,8 +220,9 @@ impl Check for Comparison {
             if self.delay.0.is_none() || self.has_failed {
                 publish(self.inputs.own_hash.filter(|_| !self.has_failed));
             }
-        } else if self.problem(&self.inputs.intended).is_some() {
-            self.has_failed = self.read_own(parts, true).await.is_err();
+        } else if is_led_by_patroni || self.problem(&self.inputs.intended).is_some() {
+            // The read also finds the values that PostgreSQL refuses.
+            self.has_failed = self.read_own(parts, !is_led_by_patroni).await.is_err();
         }
         self.delay.0.take_if(|_| self.has_failed || leader.is_none());
         self.save().await;

@@ -4,10 +4,10 @@ use crate::connection::Context;
 use crate::model::dynamic_settings;
 use crate::model::groups::line_about;
 use crate::outcome::{CtlError, Outcome};
+use crate::reports::member_status::fetch_profile;
 use futures::future::{join, join_all};
 use hathi_dcs::{Member, MemberName};
-use hathi_model::profile::{Difference, Profile, compare};
-use http::Method;
+use hathi_model::profile::{Difference, compare};
 use serde_json::json;
 
 /// `diff`
@@ -57,21 +57,6 @@ pub async fn run(context: &Context<'_>, arguments: &DiffArguments) -> Result<Out
     }
     context.console.set_json_field("members", documents);
     Ok(if has_finding { Outcome::Finding(1) } else { Outcome::Done })
-}
-
-/// Asks a member for its profile. The error says why it is unknown.
-pub(super) async fn fetch_profile(
-    context: &Context<'_>,
-    member: &Member,
-) -> Result<Profile, String> {
-    member.data.agent.as_ref().ok_or("Patroni does not tell")?;
-    let answer = context.members.send(member, Method::GET, "profile", None).await;
-    let answer = answer.map_err(|error| error.why)?;
-    serde_json::from_slice(&answer.body).map_err(|_| match String::from_utf8_lossy(&answer.body) {
-        // An agent answers a path that it does not know as a health check.
-        text if text.starts_with('{') => "its version of hathi does not tell".to_owned(),
-        text => format!("{}: {text:.200}", answer.status),
-    })
 }
 
 /// Returns a heading, and both values from their first unequal line to their last.

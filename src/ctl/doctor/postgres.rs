@@ -40,8 +40,7 @@ pub fn check_servers(cluster: &str, view: &ClusterView, members: &[MemberReport]
         Finding::warning(Check::Postgresql, &member.name, what, "run SELECT pg_wal_replay_resume()")
     }));
     let advice = if members.iter().any(|it| it.problem(ProblemKind::Parameters).is_some()) {
-        "restart no other member until PostgreSQL starts with these values where it has failed"
-            .to_owned()
+        "restart no other member until PostgreSQL takes the values that it has refused".to_owned()
     } else {
         format!("hathi ctl restart {} --rolling --pending", shell_word(cluster))
     };

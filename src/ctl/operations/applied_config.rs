@@ -6,7 +6,10 @@ use crate::connection::{Cluster, Context};
 use crate::operations::wait::{StoreFailure, Wait};
 use crate::outcome::CtlError;
 use crate::reports::cluster_report::within;
-use crate::reports::member_status::{NO_DIAGNOSTICS, fetch_diagnostics};
+use crate::reports::member_status::{
+    NO_DIAGNOSTICS, fetch_diagnostics, fetch_profile, fetch_status,
+};
+use crate::reports::reported_problem::LONG_TIMEOUT;
 use hathi_dcs::{ClusterView, Deadline, Member, masked_paths};
 use hathi_rest::config_hash;
 use hathi_tasks::join_all;
@@ -74,6 +77,40 @@ pub async fn load_view_when_applied(
         .at_most(by.left())
         .until_view(cluster, StoreFailure::Ends, look)
         .await
+}
+
+/// Waits until the leader has applied this configuration, and warns of the values that it refuses, and of the changed
+/// ones that `ALTER SYSTEM` overrides. The change is stored, so a late answer is not awaited.
+pub async fn warn_unless_in_force(
+    context: &Context<'_>,
+    leader: &Member,
+    config: &Map<String, Value>,
+    is_changed: impl Fn(&str) -> bool,
+) {
+    let ask = async {
+        let hash = hash_of_masked(context, config).await;
+        let (hash, by) = (hash.unwrap_or_else(|| config_hash::compute(config)), Deadline::in_ms(0));
+        while is_config_pending(context, leader, hash, by).await.ok()? {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        let profile = fetch_profile(context, leader).await.ok()?;
+        Some((profile, fetch_status(context, leader).await.ok()?.refused_settings))
+    };
+    let Ok(Some((profile, refusals))) = tokio::time::timeout(LONG_TIMEOUT, ask).await else {
+        return;
+    };
+    let (console, leader) = (context.console, &leader.name);
+    for name in profile.altered.iter().filter(|name| is_changed(name)) {
+        console.warn(format!(
+            "ALTER SYSTEM overrides {name} on {leader}; run ALTER SYSTEM RESET {name} there, and reload"
+        ));
+    }
+    for name in profile.refused {
+        console.warn(format!("not in force on {leader}: PostgreSQL refuses the value of {name}"));
+    }
+    for refusal in refusals {
+        console.warn(format!("not in force on {leader}: {refusal}"));
+    }
 }
 
 /// True if the member has answered, but without diagnostics.

@@ -6,6 +6,7 @@ use crate::connection::{Context, MemberClient, MemberError};
 use chrono::Utc;
 use hathi_dcs::Member;
 use hathi_model::peers::Probe;
+use hathi_model::profile::Profile;
 use hathi_rest::status::{StatusDocument, parse_probe};
 use http::Method;
 
@@ -46,6 +47,21 @@ pub async fn fetch_status(
     member: &Member,
 ) -> Result<StatusDocument, MemberError> {
     Ok(request_status(&context.members, member, "patroni").await?.0)
+}
+
+/// Asks a member for its profile.
+///
+/// # Errors
+/// Why it is unknown.
+pub async fn fetch_profile(context: &Context<'_>, member: &Member) -> Result<Profile, String> {
+    member.data.agent.as_ref().ok_or("Patroni does not tell")?;
+    let answer = context.members.send(member, Method::GET, "profile", None).await;
+    let answer = answer.map_err(|error| error.why)?;
+    serde_json::from_slice(&answer.body).map_err(|_| match String::from_utf8_lossy(&answer.body) {
+        // An agent answers a path that it does not know as a health check.
+        text if text.starts_with('{') => "its version of hathi does not tell".to_owned(),
+        text => format!("{}: {text:.200}", answer.status),
+    })
 }
 
 /// As [`fetch_status`], with the diagnostics. Patroni and hathi 0.2.0 send none.

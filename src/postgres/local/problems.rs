@@ -13,6 +13,9 @@ use std::io;
 use std::path::PathBuf;
 use std::time::SystemTime;
 
+/// The number of refused values that the problem names.
+const MAX_REFUSALS: usize = 4;
+
 impl LocalPostgres {
     /// Returns the problems that are known without an access to the disk. `observation`: the last observation.
     pub fn known_problems(&self, observation: &Observation) -> Vec<Problem> {
@@ -37,6 +40,12 @@ impl LocalPostgres {
         if !reverted.is_empty() && observation.state == State::Running {
             let what = "PostgreSQL did not start as configured, and runs with earlier values of";
             add(ProblemKind::Parameters, format!("{what} {}", reverted.join(", ")));
+        }
+        if observation.state == State::Running {
+            let in_files = self.profiler.refused().into_iter();
+            let in_files = in_files.map(|name| format!("PostgreSQL refuses the value of {name}"));
+            let refusals = self.parameter_checker.refused_settings().into_iter().chain(in_files);
+            refusals.take(MAX_REFUSALS).for_each(|what| add(ProblemKind::Parameters, what));
         }
         if let Some(why) = self.parameter_checker.failure() {
             add(ProblemKind::Configuration, format!("changes wait, because {why}"));

@@ -396,14 +396,21 @@ impl StartMemory {
         self.started.as_ref()?.auto_conf.clone()
     }
 
-    /// Returns the sentence for operators while `restore_command` is left out.
-    pub fn restore_command_remark(&self) -> Option<String> {
-        let why =
-            "the shell cannot run it; correct it, or install its program and restart this member";
-        self.reverted
-            .restore_command
-            .as_ref()
-            .map(|_| format!("postgresql.recovery_conf.{RESTORE_COMMAND}: is left out: {why}"))
+    /// Returns a sentence for operators for `restore_command`, if it is left out, and for each list of rules that is.
+    pub fn remarks(&self) -> Vec<String> {
+        let of_command = self.reverted.restore_command.iter().map(|_| {
+            format!(
+                "postgresql.recovery_conf.{RESTORE_COMMAND}: is left out: the shell cannot run it; correct it, or \
+                 install its program and restart this member"
+            )
+        });
+        let of_rules = self.reverted.access.keys().map(|file| {
+            format!(
+                "postgresql.{}: PostgreSQL refuses a line, so the earlier rules stay; the agent's log has the reason",
+                file.section(&self.configured)
+            )
+        });
+        of_command.chain(of_rules).collect()
     }
 
     pub fn reverted_parameters(&self) -> BTreeMap<String, RevertedParameter> {

@@ -14,7 +14,7 @@ pub struct ListenAddresses {
     /// The first directory with a socket; empty: there is no socket.
     socket_directory: String,
     /// The option of its start, or else the first address; empty: there is no address.
-    listen_addresses: String,
+    pub listen_addresses: String,
 }
 
 impl ListenAddresses {

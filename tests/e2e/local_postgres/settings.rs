@@ -365,7 +365,7 @@ async fn changed_addresses_do_not_keep_the_agent_out() {
         matches!(next.observe().await.server, ServerStatus::Primary { .. })
     })
     .await;
-    assert_eq!(next.pg.data_dir.port_in_force(), Some(old));
+    assert_eq!(next.pg.data_dir.listen_in_force().map(|(_, port)| port), Some(old));
     let mut pending = Default::default();
     eventually("a restart is pending", async || {
         pending = node.observe().await.pending_restart;
@@ -376,7 +376,7 @@ async fn changed_addresses_do_not_keep_the_agent_out() {
     assert_eq!((&*change.old_value, &*change.new_value), (&*old.to_string(), &*new.to_string()));
     stop(&node, StopMode::Fast, true, None).await;
     node.pg.start(StartMode::AsPrimary, soon()).await.unwrap();
-    assert_eq!(node.pg.data_dir.port_in_force(), Some(new));
+    assert_eq!(node.pg.data_dir.listen_in_force().map(|(_, port)| port), Some(new));
     assert_eq!(node.sql("SHOW port").await, new.to_string());
     assert!(sockets.join(format!(".s.PGSQL.{new}")).exists());
 }

@@ -20,7 +20,7 @@ use crate::model::dynamic_settings;
 use crate::operations::leader_change::with_preparation_shown;
 use crate::operations::replies::Replies;
 use crate::operations::wait::Wait;
-use crate::operations::{applied_config, selection};
+use crate::operations::{applied_config, preflight, selection};
 use crate::outcome::{CtlError, Outcome};
 use crate::output::status_line::StatusLine;
 use crate::plan::restart_order::{
@@ -63,6 +63,10 @@ pub async fn run(context: &Context<'_>, arguments: &RestartArguments) -> Result<
     }
     let leader = working_leader(&view).map_err(refusal)?.name.clone();
     let steps = restart_order(&view, &members, arguments.switchover).map_err(refusal)?;
+    if steps.iter().any(|step| step.action == RestartAction::Switchover) {
+        preflight::check_successor(&view, &switchover_request(&leader, None).failover)
+            .map_err(|doubt| refusal(format!("{doubt}: leave --switchover out")))?;
+    }
     let mut restart =
         RollingRestart { context, cluster: &cluster, view: &view, limit, leader, position: 0 };
     restart.ensure_cluster_works().await?;
@@ -89,6 +93,10 @@ pub async fn run(context: &Context<'_>, arguments: &RestartArguments) -> Result<
     replies.finish();
     if outcome == Outcome::Done {
         console.print_line(format!("Success: rolling restart of cluster {}", cluster.label()));
+        // A library judges its parameters only when a server has loaded it.
+        if let Some((leader, config)) = view.leader_member().zip(view.config.as_ref()) {
+            applied_config::warn_unless_in_force(context, leader, &config.value, |_| false).await;
+        }
     }
     Ok(outcome)
 }

@@ -80,7 +80,7 @@ impl ParameterChecker {
             };
         };
         let mut remarks = Vec::from_iter(missing_programs.iter().map(ToString::to_string));
-        remarks.extend(self.server.active_settings.start_memory().restore_command_remark());
+        remarks.extend(self.server.active_settings.start_memory().remarks());
         remarks.extend(accepted.remarks.iter().map(ToString::to_string));
         self.report_remarks(&remarks);
         let mut adapted = apply_accepted(&settings, &accepted);

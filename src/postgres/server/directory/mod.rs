@@ -339,10 +339,10 @@ impl DataDirectory {
         Some(self.last_state()?.control?.system_id?.to_string())
     }
 
-    /// Returns the port on which the server listens. `None`: it is down, or does not listen yet.
-    pub fn port_in_force(&self) -> Option<u16> {
+    /// Returns the addresses and the port on which the server listens. `None`: it is down, or does not listen yet.
+    pub fn listen_in_force(&self) -> Option<(String, u16)> {
         let disk = self.last_read.lock();
-        disk.as_ref()?.listens.as_ref().map(|listens| listens.port)
+        disk.as_ref()?.listens.as_ref().map(|it| (it.listen_addresses.clone(), it.port))
     }
 }
 
