@@ -1,7 +1,7 @@
 //! The profile of a member: all that replication does not copy, and that a successor needs as its leader has it.
 //!
-//! Everything is compared, and only a few differences have an effect. A harm too many raises a false alarm, and one too
-//! few makes a forecast false.
+//! Everything is compared, and a parameter that differs does harm unless it is known to be harmless. A harm too many
+//! raises a false alarm, and one too few makes a forecast false.
 
 use crate::problem::{Problem, ProblemKind};
 use hathi_dcs::{MemberName, Unfit};
@@ -21,6 +21,12 @@ pub struct Profile {
     pub values: BTreeMap<String, String>,
     /// The parameters whose value comes from `ALTER SYSTEM`.
     pub altered: Vec<String>,
+    /// The parameters that are not known to be harmless.
+    #[serde(default)]
+    pub significant: Vec<String>,
+    /// What PostgreSQL refuses in its files: parameters, and `pg_hba`.
+    #[serde(default)]
+    pub refused: Vec<String>,
 }
 
 /// What the promotion of a member would do because of one difference. The worst comes first.
@@ -32,6 +38,7 @@ pub enum Harm {
     Writes,
     Logins,
     Archiving,
+    Behavior,
 }
 
 impl Harm {
@@ -43,6 +50,7 @@ impl Harm {
             Self::Writes => "fail statements",
             Self::Logins => "lock clients out",
             Self::Archiving => "break backups",
+            Self::Behavior => "treat clients differently",
         }
     }
 }
@@ -87,7 +95,7 @@ pub fn compare(leader: &Profile, member: &Profile) -> Vec<Difference> {
             leader: theirs.clone(),
             member: own.clone(),
             is_altered: member.altered.contains(name),
-            harm: find_harm(name, theirs, own, do_both_archive),
+            harm: find_harm(name, theirs, own, do_both_archive, member.significant.contains(name)),
         })
     });
     let mut differences: Vec<Difference> = differences.collect();
@@ -96,7 +104,13 @@ pub fn compare(leader: &Profile, member: &Profile) -> Vec<Difference> {
 }
 
 /// Judges two unequal values. The version of a collation is followed by that in the catalog, if that is another one.
-fn find_harm(name: &str, leader: &str, own: &str, do_both_archive: bool) -> Option<Harm> {
+fn find_harm(
+    name: &str,
+    leader: &str,
+    own: &str,
+    do_both_archive: bool,
+    is_significant: bool,
+) -> Option<Harm> {
     let is_off = |value: &str| matches!(value, "off" | "local" | "" | MISSING);
     let is_lost = is_off(own) && !is_off(leader);
     let (harm, applies) = match kind_of(name) {
@@ -124,7 +138,8 @@ fn find_harm(name: &str, leader: &str, own: &str, do_both_archive: bool) -> Opti
         "pg_hba" | "pg_ident" => (Harm::Logins, !has_rules(own, leader)),
         "archive_mode" | "program" | "backup" => (Harm::Archiving, is_lost),
         "archive_command" | "archive_library" => (Harm::Archiving, do_both_archive),
-        _ => return None,
+        // No limit fails no statement.
+        _ => (Harm::Behavior, is_significant && !(name.ends_with("_timeout") && own == "0")),
     };
     applies.then_some(harm)
 }
@@ -176,7 +191,7 @@ pub fn problem(leader: &MemberName, all: &[Difference], intended: &[String]) -> 
             Unfit::Collation,
             "give both the same C library or ICU, or run REINDEX after its promotion".into(),
         ),
-        Harm::Safety | Harm::Writes | Harm::Logins | Harm::Archiving => {
+        Harm::Safety | Harm::Writes | Harm::Logins | Harm::Archiving | Harm::Behavior => {
             (Unfit::Difference, kind.advice())
         }
     };
@@ -192,7 +207,8 @@ mod tests {
             let values = [("archive_mode", "on"), (name, value), (value, "only here")];
             Profile {
                 values: values.map(|(a, b)| (a.into(), b.into())).into(),
-                altered: Vec::new(),
+                significant: vec!["search_path".into(), "lock_timeout".into(), "fsync".into()],
+                ..Profile::default()
             }
         });
         compare(&leader, &own)
@@ -204,6 +220,8 @@ mod tests {
         // The last column is for exchanged roles.
         for (name, leader, own, harm, reverse) in [
             ("work_mem", "4MB", "8MB", None, None),
+            ("search_path", "public", "reports", Some(Behavior), Some(Behavior)),
+            ("lock_timeout", "0", "1s", Some(Behavior), None),
             ("collation:de_DE", "2.36", "2.41", Some(Corruption), Some(Corruption)),
             ("collation:de_DE", "2.36", "2.41 (catalog: 2.36)", Some(Corruption), Some(Safety)),
             ("collation:de_DE", "2.41", "2.41 (catalog: 2.36)", None, None),

@@ -49,11 +49,27 @@ SELECT s.name, CASE WHEN s.source IN ('client', 'session', 'user', 'database', '
  s.vartype = 'string' AND s.name LIKE '%.%', coalesce(s.sourcefile, f.sourcefile) LIKE '%/postgresql.auto.conf'
 FROM pg_settings s LEFT JOIN pg_file_settings f ON f.applied AND lower(f.name) = lower(s.name)";
 
-/// Leaves out the lines that admit the members, which follow their addresses.
+/// Lists the parameters that are not known to be harmless. Those that are decide speed, resources, logs and replication, or
+/// describe the machine. PostgreSQL translates its categories.
+const SIGNIFICANT: &str = "\
+SET LOCAL lc_messages = 'C';
+SELECT name FROM pg_settings
+WHERE category !~ '^(Autovacuum|Vacuuming|Query Tuning|Reporting|Process Title|Resource Usage|Statistics|Write-Ahead Log|\
+Replication|Preset|File Locations|Lock Management|Error Handling)|/ (Connection Settings|TCP Settings|SSL)$'
+ AND name !~ '^(vacuum_|log_|trace_|debug_|jit_|krb_|auto_explain[.]|pg_stat_[a-z]+[.]|pg_prewarm[.]|lc_messages|\
+client_min_messages|gin_pending_list_limit|citus[.]local_hostname)|(library|control)_path$'";
+
+/// Lists the parameters in the files that cannot be applied, except those that wait for a restart. A library judges its
+/// parameters only in a process that has loaded it, so no check before a start finds those.
+const REFUSED: &str = "\
+SELECT DISTINCT coalesce(name, regexp_replace(sourcefile, '.*/', '')) FROM pg_file_settings f WHERE error IS NOT NULL
+ AND NOT EXISTS (SELECT FROM pg_settings s WHERE lower(s.name) = lower(f.name) AND pending_restart OFFSET 0)";
+
+/// Leaves out the lines that admit the members, which follow their addresses. Each included file has its own numbers.
 const HBA_RULES: &str = "\
 SELECT concat_ws(' ', type, array_to_string(database, ','), array_to_string(user_name, ','), address, netmask,
- auth_method), options, type IS NULL FROM pg_hba_file_rules
-WHERE line_number NOT IN (SELECT n FROM regexp_split_to_table(encode(pg_read_binary_file(current_setting('hba_file')),
+ auth_method), options, type IS NULL FROM pg_hba_file_rules r
+WHERE to_jsonb(r) ->> 'file_name' <> current_setting('hba_file') OR line_number NOT IN (SELECT n FROM regexp_split_to_table(encode(pg_read_binary_file(current_setting('hba_file')),
  'escape'), chr(10)) WITH ORDINALITY l (line, n) WHERE line LIKE '% # member %')";
 const IDENT_RULES: &str = "\
 SELECT 'pg_ident', string_agg(concat_ws(' ', sys_name, pg_username, map_name), chr(10) ORDER BY map_name, sys_name, pg_username)
@@ -99,11 +115,18 @@ pub struct Profiler {
     monitor: Arc<Monitor>,
     databases: tokio::sync::Mutex<Databases>,
     hash: Mutex<Option<u32>>,
+    refused: Mutex<Vec<String>>,
 }
 
 impl Profiler {
     pub fn new(supervisor: Arc<Supervisor>, monitor: Arc<Monitor>) -> Self {
-        Self { supervisor, monitor, databases: Default::default(), hash: Mutex::default() }
+        let (databases, hash, refused) = Default::default();
+        Self { supervisor, monitor, databases, hash, refused }
+    }
+
+    /// Returns what PostgreSQL refused in its files at the last read.
+    pub fn refused(&self) -> Vec<String> {
+        self.refused.lock().clone()
     }
 
     /// Returns the hash of the values that were read last.
@@ -133,14 +156,15 @@ impl Profiler {
         }
         let settings = self.supervisor.reachable_settings();
         let session = Session::open(&settings.monitoring_target(), by).await?;
-        let mut profile = Profile { values, altered: Vec::new() };
+        let mut profile = Profile { values, ..Profile::default() };
         read_parameters(&session, &settings, &mut profile, by).await?;
-        let mut names =
-            read_server(&session, server.server_version, &mut profile.values, by).await?;
+        let ranks = read_server(&session, server.server_version, &mut profile, by).await?;
         session.close(by).await;
+        self.refused.lock().clone_from(&profile.refused);
 
-        known.retain(|name, _| names.binary_search(name).is_ok());
-        names.sort_by_key(|name| known.get(name).map(|(at, _)| *at));
+        known.retain(|name, _| ranks.contains_key(name));
+        let mut names = Vec::from_iter(ranks.keys().cloned());
+        names.sort_by_key(|name| (known.get(name).map(|(at, _)| *at), ranks.get(name)));
         let routine = (names.len() - known.len()).clamp(ROUTINE_DATABASES, THOROUGH_DATABASES);
         for name in names.into_iter().take(if is_thorough { THOROUGH_DATABASES } else { routine }) {
             // After a change all standbys ask at once.
@@ -216,6 +240,8 @@ async fn read_parameters(
         profile.values.insert(name.to_owned(), value);
         profile.altered.extend((is_altered == "t").then(|| name.to_owned()));
     }
+    profile.significant = read_values(session, SIGNIFICANT, by).await?.into_keys().collect();
+    profile.refused = read_values(session, REFUSED, by).await?.into_keys().collect();
     // A standby never runs the command, so only its programs can be checked.
     let commands =
         profile.values.get("archive_command").into_iter().flat_map(|it| it.split(['&', '|', ';']));
@@ -235,14 +261,14 @@ fn is_installed(program: &str) -> bool {
     std::env::split_paths(&search).any(|dir| may_run(&dir.join(program)))
 }
 
-/// Reads what all databases share, and returns the sorted names of those to visit. A session in a template would delay
-/// `CREATE DATABASE`.
+/// Reads what all databases share, and returns those to visit, each with its rank. One database of each locale comes first,
+/// because no session begins where the locale is missing. A session in a template would delay `CREATE DATABASE`.
 async fn read_server(
     session: &Session,
     version: u32,
-    values: &mut Values,
+    Profile { values, refused, .. }: &mut Profile,
     by: Deadline,
-) -> Result<Vec<String>, SqlError> {
+) -> Result<Values, SqlError> {
     let describe = |row| match columns(row) {
         [rule, ""] => format!("{rule}\n"),
         [rule, options] => format!("{rule}+options({:04x})\n", digest(options) >> 16),
@@ -251,6 +277,7 @@ async fn read_server(
     // PostgreSQL does not load a file with an error, and does not tell which rules it has kept.
     let is_valid = rules.iter().map(columns).all(|[_, _, is_invalid]| is_invalid == "f");
     values.insert("valid_pg_hba".to_owned(), presence(is_valid));
+    refused.extend((!is_valid).then(|| "pg_hba".to_owned()));
     values.extend(is_valid.then(|| ("pg_hba".to_owned(), rules.iter().map(describe).collect())));
     let (actual, ident) = match version {
         150_000.. => ("pg_database_collation_actual_version(d.oid)", IDENT_RULES),
@@ -265,8 +292,10 @@ async fn read_server(
          ORDER BY j ->> 'datcollversion' = version NULLS FIRST, d.oid; {TABLESPACES}; {ident}"
     );
     values.extend(read_values(session, &sql, by).await?);
-    let sql = "SELECT datname FROM pg_database WHERE datallowconn AND NOT datistemplate AND datconnlimit <> -2";
-    Ok(read_values(session, sql, by).await?.into_keys().collect())
+    let sql = "SELECT datname, row_number() OVER (PARTITION BY datcollate, datctype, j ->> 'datlocale', \
+               j ->> 'daticulocale' ORDER BY datname) > 1 FROM pg_database d, to_jsonb(d) j \
+               WHERE datallowconn AND NOT datistemplate AND datconnlimit <> -2";
+    read_values(session, sql, by).await
 }
 
 /// True if the error comes from a missing locale or file, and not from a timeout, a privilege or the connection.

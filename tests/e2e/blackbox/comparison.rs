@@ -6,7 +6,7 @@ use hathi_test_support::chaos::{OTHER_C_LIBRARY, own_installation};
 use hathi_test_support::{Cluster, Store, postgresql, sql};
 use serde_json::json;
 
-async fn prints(cluster: &Cluster, words: &str, status: i32, expected: &str) -> String {
+pub async fn prints(cluster: &Cluster, words: &str, status: i32, expected: &str) -> String {
     let probe = || async {
         let (code, said) = cluster.run_ctl(1, words).await;
         if code == status && said.contains(expected) { Ok(said) } else { Err(said) }
@@ -43,11 +43,12 @@ async fn differences_are_found(major: u32) {
         .await;
     let said = prints(&cluster, "diff", 1, "archive_command (would break backups").await;
     assert!(said.contains("node2: 1h") && !said.contains("dummy-archive"), "{said}");
+    assert!(said.contains("statement_timeout (would treat clients differently"), "{said}");
     prints(&cluster, "explain --if-lost node1", 0, "could do harm: node2 differs from the leader")
         .await;
     prints(
         &cluster,
-        "edit-config --force -s intended_differences=[archive_command,synchronous_commit]",
+        "edit-config --force -s intended_differences=[archive_command,synchronous_commit,statement_timeout]",
         0,
         "",
     )
@@ -95,4 +96,22 @@ async fn another_collation_is_remembered_until_it_is_repaired() {
     cluster.change_file(1, |file| file["postgresql"]["bin_dir"] = json!(postgresql::programs(15)));
     cluster.start_agent(1);
     faults::leads(&cluster, 1).await;
+}
+
+/// PostgreSQL numbers the lines of each file anew, so a rule may have the number of a member's line.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_rules_of_an_included_file_are_compared() {
+    let mut options = options(Store::Etcd { members: 1 }).postgresql(17);
+    options.nodes = 2;
+    let mut cluster = Cluster::prepare(options).await;
+    faults::start(&mut cluster).await;
+    for (node, rule) in cluster.nodes.iter().zip(["host shop app 10.1.0.0/16 scram-sha-256\n", ""])
+    {
+        let (file, included) = (node.data().join("pg_hba.conf"), node.dir.join("own.hba"));
+        std::fs::write(&included, rule).unwrap();
+        let rules = std::fs::read_to_string(&file).unwrap();
+        let first = "host replication nobody 10.2.0.1/32 reject # member other";
+        std::fs::write(file, format!("{first}\ninclude {}\n{rules}", included.display())).unwrap();
+    }
+    prints(&cluster, "diff", 1, "pg_hba (would lock clients out").await;
 }
