@@ -125,6 +125,10 @@ struct Link {
     checked_at: Option<Millis>,
     /// Something has happened that may have changed the result.
     needs_recheck: bool,
+    /// The hash of its profile, which a new agent publishes anew.
+    profile: Option<u32>,
+    /// The member has just written its record, as at its start, and has not answered since. So it is not simply dead.
+    is_new: bool,
     /// Number of failures in a row, and the time in milliseconds over which they were seen.
     failures: u64,
     failing_ms: u64,
@@ -156,7 +160,9 @@ impl Link {
     /// Takes over the outcome of a check.
     fn record(&mut self, outcome: Result<(), CheckFailure>, timing: Timing, now: Millis) {
         match outcome {
-            Ok(()) => (self.failures, self.failing_ms, self.reported) = (0, 0, None),
+            Ok(()) => {
+                (self.failures, self.failing_ms, self.reported, self.is_new) = (0, 0, None, false);
+            }
             Err(failure) => self.record_failure(failure, timing, now),
         }
         (self.checked_at, self.needs_recheck) = (Some(now), false);
@@ -181,8 +187,10 @@ impl Link {
         self.failures += 1;
         // A member that is gone has another problem, and its record can outlive it by more than one ttl.
         let grace_period_ms = match failure.kind {
-            FailureKind::NoAnswer => MIN_GRACE_PERIOD_MS.max(2 * timing.ttl_ms()),
-            FailureKind::Tls | FailureKind::Access => REFUSAL_GRACE_PERIOD_MS,
+            FailureKind::NoAnswer if !self.is_new => MIN_GRACE_PERIOD_MS.max(2 * timing.ttl_ms()),
+            FailureKind::NoAnswer | FailureKind::Tls | FailureKind::Access => {
+                REFUSAL_GRACE_PERIOD_MS
+            }
         };
         if self.reported.is_some()
             || (self.failures >= MIN_FAILURES && self.failing_ms >= grace_period_ms)
@@ -212,8 +220,12 @@ impl Links {
             let is_expected = *name != settings.me && !gone.contains(&name.as_str());
             let Some(api_url) = data.api_url.as_ref().filter(|_| is_expected) else { continue };
             let known = before.remove(name).filter(|link| link.api_url == *api_url);
+            let is_new = known.as_ref().is_none_or(|link| link.profile != data.profile);
             let mut link =
                 known.unwrap_or_else(|| Link { api_url: api_url.clone(), ..Link::default() });
+            if is_new {
+                (link.profile, link.is_new, link.needs_recheck) = (data.profile, true, true);
+            }
             link.timeout_ms = (watches && data.fast_failover.is_some())
                 .then_some(settings.fast_failover_timeout_ms);
             link.joins_standbys = is_standby(&settings.me) && is_standby(name);
@@ -306,6 +318,23 @@ mod tests {
                 link.record(failure(is_refusal), TIMING, Millis(second * 1000));
             }
             assert_eq!(link.reported.is_some(), is_reported, "{what}");
+        }
+    }
+
+    #[test]
+    fn a_member_that_has_just_started_must_answer_within_half_a_minute() {
+        let mut links = Links::default();
+        show(&mut links, &["a", "b"]);
+        for (answers_first, is_reported) in [(false, true), (true, false)] {
+            for link in links.0.values_mut() {
+                if answers_first {
+                    link.record(Ok(()), TIMING, Millis(0));
+                }
+                for second in [0, 10, 20] {
+                    link.record(failure(false), TIMING, Millis(second * 1000));
+                }
+            }
+            assert_eq!(links.problem().is_some(), is_reported);
         }
     }
 

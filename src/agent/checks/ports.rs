@@ -1,19 +1,29 @@
 //! Connects to each port of each other member, so that a closed one shows before a failover needs it. A standby makes
 //! its own connection to the primary, and the store's requests take detours, so nothing else would tell.
+//!
+//! At the port of PostgreSQL it also logs in. That costs several cycles of processor time, so it is repeated only seldom, or
+//! when something has changed on which a login depends.
 
 use super::{Check, Delay, Outcome, Parts, Schedule};
 use crate::ports::peers::FailureKind;
 use hathi_api::Snapshot;
-use hathi_dcs::{ClosedPorts, ClusterView, Deadline, Member, MemberName, State, Unfit, boottime};
+use hathi_dcs::{
+    ClosedPorts, ClusterView, Deadline, Member, MemberName, Millis, State, Unfit, boottime,
+};
 use hathi_ha::PROBE_LIMIT_MS;
+use hathi_model::ha_settings::HaSettings;
 use hathi_model::problem::{Problem, ProblemKind};
 use hathi_pgclient::ping::probe_port;
+use hathi_postgres::LoginFailure;
 use hathi_rest::cluster::host_and_port;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 /// Time in milliseconds for which a port may be closed. The record of a server that stops follows sooner.
 const GRACE_PERIOD_MS: u64 = 10_000;
+/// Number of `loop_wait`s for which an idle agent logs in to one member, however many there are.
+const CYCLES_PER_LOGIN: u64 = 30;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Service {
@@ -29,10 +39,26 @@ struct Port {
     address: (String, u16),
 }
 
+enum Fault {
+    Closed,
+    Login(LoginFailure),
+}
+
+#[derive(Default)]
+struct PortState {
+    /// Runs while the port has a fault.
+    delay: Delay,
+    /// The time of the last login that has succeeded, and the hash of that member's profile, which has its rules.
+    login: Option<(Millis, Option<u32>)>,
+}
+
 #[derive(Default)]
 pub(super) struct Ports {
-    /// The ports of the last run, each with the time since which it has been closed.
-    known: BTreeMap<Port, Delay>,
+    /// The ports of the last run.
+    known: BTreeMap<Port, PortState>,
+    /// What the last logins have depended on here: the settings, which each reload replaces, and the digest of the roles.
+    settings: Option<Arc<HaSettings>>,
+    roles: Option<String>,
     /// The result of [`is_shut_off`] in the last run.
     is_shut_off: bool,
 }
@@ -80,14 +106,58 @@ async fn is_closed(parts: &Parts, view: &ClusterView, me: &MemberName, port: &Po
         parts.peers.request_recheck();
         return false;
     }
-    match view.member(&port.member).and_then(|it| it.data.api_url.as_ref()) {
-        Some(url) if !is_unreachable(view, me, &port.member) => {
-            let answer =
-                parts.peers.check(me, &port.member, url, Deadline::in_ms(PROBE_LIMIT_MS)).await;
+    is_alive(parts, view, me, &port.member).await
+}
+
+async fn is_alive(parts: &Parts, view: &ClusterView, me: &MemberName, other: &MemberName) -> bool {
+    match view.member(other).and_then(|it| it.data.api_url.as_ref()) {
+        Some(url) if !is_unreachable(view, me, other) => {
+            let answer = parts.peers.check(me, other, url, Deadline::in_ms(PROBE_LIMIT_MS)).await;
             !answer.is_err_and(|failure| failure.kind == FailureKind::NoAnswer)
         }
         // The store's leader hears a witness, or else it would be gone.
         Some(_) | None => true,
+    }
+}
+
+/// Connects to the port, and logs in if that is due.
+async fn find_fault(
+    parts: &Parts,
+    view: &ClusterView,
+    settings: &HaSettings,
+    (port, state): (&Port, &mut PortState),
+) -> Option<Fault> {
+    if is_closed(parts, view, &settings.me, port).await {
+        return Some(Fault::Closed);
+    }
+    let member = view.member(&port.member).filter(|_| port.service == Service::Postgres)?;
+    let is_leader = view.leader_name() == Some(&member.name);
+    let interval_ms =
+        settings.timing.loop_wait_ms() * CYCLES_PER_LOGIN * (view.members.len() as u64 - 1).max(1);
+    state.login.take_if(|(at, profile)| {
+        boottime().since(*at) >= interval_ms || *profile != member.data.profile
+    });
+    if state.login.is_some() || settings.nostream || member.data.nofailover() && !is_leader {
+        return None;
+    }
+    let url = member.data.conn_url.as_ref()?;
+    let Err(failure) = parts.postgres.try_member_logins(url, is_leader).await else {
+        state.login = Some((boottime(), member.data.profile));
+        return None;
+    };
+    // A member that is dead has another problem.
+    is_alive(parts, view, &settings.me, &member.name).await.then_some(Fault::Login(failure))
+}
+
+impl Ports {
+    /// Makes all logins due if something has changed here on which they depend.
+    async fn note_changes(&mut self, parts: &Parts, settings: &Arc<HaSettings>) {
+        let roles = parts.postgres.monitor.roles_digest().await.or_else(|| self.roles.clone());
+        let old = self.settings.replace(settings.clone());
+        if roles != self.roles || old.is_some_and(|it| !Arc::ptr_eq(&it, settings)) {
+            self.known.values_mut().for_each(|state| state.login = None);
+        }
+        self.roles = roles;
     }
 }
 
@@ -102,7 +172,7 @@ impl Check for Ports {
             Schedule::Hold
         } else if self.is_shut_off != is_shut_off(view, &snapshot.settings.me) {
             Schedule::After(0)
-        } else if self.known.values().any(|delay| delay.0.is_some()) {
+        } else if self.known.values().any(|state| state.delay.0.is_some()) {
             Schedule::After(half_cycle_ms)
         } else {
             // One cycle for each member, so that a larger cluster costs an agent no more.
@@ -113,21 +183,33 @@ impl Check for Ports {
     async fn run(&mut self, parts: &Parts, snapshot: &Snapshot) -> Outcome {
         let (view, me) = (snapshot.valid_view(boottime())?, &snapshot.settings.me);
         let ports = expected_ports(view, me);
-        let probes = Vec::from_iter(ports.iter().map(|port| is_closed(parts, view, me, port)));
-        let results = hathi_tasks::join_all(probes).await;
         self.known.retain(|port, _| ports.contains(port));
+        for port in ports {
+            self.known.entry(port).or_default();
+        }
+        self.note_changes(parts, &snapshot.settings).await;
+        let mut probes = Vec::new();
+        for port in &mut self.known {
+            probes.push(find_fault(parts, view, &snapshot.settings, port));
+        }
+        let faults = hathi_tasks::join_all(probes).await;
         let (mut closed, mut problems) = (ClosedPorts::default(), Vec::new());
         let advice = "open that port in the firewalls, and check the address on which it listens";
         let problem = |what: &str| Problem::with_advice(ProblemKind::Unreachable, what, advice);
-        for (port, is_closed) in ports.into_iter().zip(results) {
-            if !self.known.entry(port.clone()).or_default().has_passed(
-                is_closed,
-                boottime(),
-                GRACE_PERIOD_MS,
-            ) {
+        for ((port, state), fault) in self.known.iter_mut().zip(faults) {
+            if !state.delay.has_passed(fault.is_some(), boottime(), GRACE_PERIOD_MS) {
                 continue;
             }
-            let Port { member, service, address: (host, number) } = port;
+            let Port { member, service, address: (host, number) } = port.clone();
+            if let Some(Fault::Login(LoginFailure { prevents_streaming, why })) = fault {
+                let what =
+                    format!("this member cannot log in to PostgreSQL on {member} {why:.300}");
+                let advice = "give the role its configured password, and check pg_hba and the certificates; if \
+                              there is no answer, check the MTU of the path";
+                problems.push(Problem::with_advice(ProblemKind::Unreachable, &what, advice));
+                closed.postgres.extend(prevents_streaming.then_some(member));
+                continue;
+            }
             let tells_itself =
                 view.member(&member).is_some_and(|it| it.data.unfit.has(Unfit::Port));
             let (list, server, is_told) = match service {

@@ -64,6 +64,7 @@ pub fn build_record(
             data.replay_lsn = standby.replayed;
             data.receive_lsn = standby.received;
             data.replay_paused = standby.replay_paused;
+            data.replay_delayed = standby.apply_delay.is_some();
             data.awaited_delay = pg.awaited_delay().map(str::to_owned);
             data.replication_state = if standby.streaming {
                 Some("streaming".to_owned())

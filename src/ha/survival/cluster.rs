@@ -96,7 +96,7 @@ struct StandbyTraits<'a> {
     fitness: Fitness,
     can_vote: bool,
     follows: bool,
-    replay_paused: bool,
+    holds_replay: bool,
     replicatefrom: Option<MemberName>,
     unreachable_members: &'a [MemberName],
     /// Set only if the site decides whether commits are confirmed.
@@ -323,8 +323,8 @@ impl<'a> Cluster<'a> {
             let place = place_standby(mode, data.site.as_deref(), standby.data.site.as_deref());
             let upstream = standby.data.replicatefrom().filter(|from| from != standby.name);
             let cascades = upstream.is_some_and(|from| others().any(|it| *it.name == from));
-            // A paused replay ends no stream, and begins none. Nor does a closed port.
-            let connects = !standby.data.replay_paused
+            // A replay that is held ends no stream, and begins none. Nor does a closed port.
+            let connects = !holds_replay(standby.data)
                 && !standby.data.closed_ports.postgres.contains(primary)
                 || self.leader.is_some_and(|it| it.name == *primary);
             place != StandbyPlace::Excluded
@@ -380,7 +380,7 @@ impl<'a> Cluster<'a> {
                 fitness: standby.status.fitness,
                 can_vote: standby.status.ineligible.is_none(),
                 follows: standby.follows,
-                replay_paused: data.replay_paused,
+                holds_replay: holds_replay(data),
                 replicatefrom: data.replicatefrom(),
                 unreachable_members: &data.unreachable_members,
                 site: data.site.as_deref().filter(|_| do_sites_count),
@@ -395,6 +395,11 @@ impl<'a> Cluster<'a> {
             standby,
         }
     }
+}
+
+/// True if the replay of this standby is paused or delayed.
+fn holds_replay(data: &MemberData) -> bool {
+    data.replay_paused || data.replay_delayed
 }
 
 /// Returns the members with a record, and the members of the embedded store.

@@ -285,6 +285,7 @@ fn a_leader_counts_only_if_a_client_can_commit() {
         (strict(3), "db1", "db2 db3"),
         (strict(3).edit("db3", |data| data.replay_paused = true), "db1", "NoSynchronousStandby"),
         (strict(3).edit("db3", |data| data.replay_paused = true), "db2", "stays"),
+        (strict(3).edit("db3", |data| data.replay_delayed = true), "db1", "NoSynchronousStandby"),
         (strict(3).sync("db2", 0).tag("db3", "nosync"), "db2", "NoSynchronousStandby"),
         (remote(), "db2", "stays"),
         (remote(), "db3", "NoSynchronousStandby"),

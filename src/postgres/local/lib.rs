@@ -12,6 +12,7 @@ pub mod adopt;
 mod assembly;
 mod follow;
 mod ha_port;
+mod member_logins;
 mod observer;
 mod overridden_values;
 mod problems;
@@ -21,6 +22,7 @@ mod survey;
 mod upgrade_support;
 
 pub use crate::assembly::LocalPostgres;
+pub use crate::member_logins::LoginFailure;
 pub use crate::overridden_values::of_alter_system;
 pub use crate::running_server::RunningServer;
 pub use hathi_postgres_copy::delta::page_lsns::PageLsnClient;

@@ -209,6 +209,10 @@ pub struct MemberData {
     /// Only hathi writes this: the replay of this standby is paused, so it connects to no other primary.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub replay_paused: bool,
+    /// Only hathi writes this: the standby has a `recovery_min_apply_delay`, so it connects to another primary only after
+    /// that time.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub replay_delayed: bool,
     /// Only hathi writes this: the `recovery_min_apply_delay` of a standby that does not stream, because it has yet to
     /// replay the WAL that it has.
     #[serde(skip_serializing_if = "Option::is_none")]

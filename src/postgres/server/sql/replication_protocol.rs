@@ -11,6 +11,7 @@ use postgres_protocol::message::frontend;
 
 /// Maximum size of an answer in bytes.
 const MAX_RESPONSE_BYTES: usize = 1 << 20;
+const JUMBO_FRAME_BYTES: usize = 9_000;
 
 /// The current position of a server. On a standby: what it has replayed.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -70,6 +71,11 @@ impl ReplicationConnection {
         let rows = within(by, self.query(&format!("SHOW {name}"))).await?;
         let value = rows.into_iter().next().and_then(|row| row.into_iter().next()?);
         value.ok_or_else(|| SqlError::Other("SHOW was not understood".into()))
+    }
+
+    /// Sends and receives more than the largest packet holds. A path with a wrong MTU passes only small ones.
+    pub async fn exchange_full_packets(&mut self, by: Deadline) -> Result<(), SqlError> {
+        within(by, self.query(&format!("{:JUMBO_FRAME_BYTES$}", "SHOW ALL"))).await.map(drop)
     }
 
     /// True for a standby. `in_hot_standby` would need PostgreSQL 14.
