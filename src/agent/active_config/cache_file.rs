@@ -1,11 +1,13 @@
-//! The copy of the last `/config` in the data directory, for a start without the DCS.
+//! The copy of the last `/config` in the data directory, for a start without the DCS and for a rebuild from a backup.
 
 use super::{ActiveConfig, ActiveState};
 use hathi_config::Local;
 use hathi_model::settings::ConfigSource;
-use hathi_postgres::data_dir::agent_files::DYNAMIC_CONFIG_FILE;
+use hathi_postgres::data_dir::agent_files::{CLIENTS_FILE, DYNAMIC_CONFIG_FILE};
 use hathi_postgres::data_dir::atomic_files::replace_if_changed;
+use hathi_postgres::data_dir::cluster_notes::{ClientsNote, write_note};
 use hathi_postgres::data_dir::unfinished_copy;
+use hathi_secret::{NodeFile, credential_name};
 use serde_json::{Map, Value};
 use std::io::ErrorKind;
 use std::path::PathBuf;
@@ -76,7 +78,30 @@ impl ActiveConfig {
             {
                 tracing::warn!("{}: {why}", path.display());
             }
+            if let Some(note) = self.clients_note()
+                && let Err(why) = write_note(&data_dir, CLIENTS_FILE, &note)
+            {
+                tracing::warn!("{}: {why}", data_dir.join(CLIENTS_FILE).display());
+            }
         }
+    }
+
+    /// Returns what a rebuild needs beside the dynamic document; `None` without a repository. Blocks on the disk.
+    fn clients_note(&self) -> Option<ClientsNote> {
+        let local = Some(self.state.lock().local.clone()).filter(|it| it.repository().is_some())?;
+        let (address, floating_address) =
+            (&local.postgresql.connect_address, local.floating_address);
+        let mut note =
+            ClientsNote { port: Some(address.port), floating_address, ..Default::default() };
+        let node = self.path.as_deref().and_then(|path| NodeFile::read(path).ok());
+        if let Some(node) = node.filter(|it| it.tls_files().is_some()) {
+            note.secret_name = Some(credential_name(&node.secret.text(&node.cluster)));
+            note.chain = node.chain().unwrap_or_default();
+            note.hosts = node.hosts().unwrap_or_default();
+            let own = [Some(address.host.clone()), floating_address.map(|it| it.to_string())];
+            note.hosts.retain(|host| !own.iter().flatten().any(|it| it == host));
+        }
+        Some(note)
     }
 }
 

@@ -16,6 +16,8 @@ impl ActiveConfig {
         let files = &self.consumers.postgres.config_files;
         files.request_reload();
         let outcome = self.apply_file().await;
+        // The next backup must have the new floating address, and the names of a new certificate.
+        self.state.lock().cached = None;
         if outcome.is_err() {
             // A failure is a problem of the member, and the next observation tries again.
             let _ = files.apply_configuration().await;

@@ -12,7 +12,9 @@ use hathi_ctl::console::{Console, escape_controls};
 use hathi_dcs::{CitusGroup, Timeline};
 use hathi_model::restore::{RestorePoint, RestoreTarget};
 use hathi_postgres::PostgresSettings;
+use hathi_postgres::data_dir::agent_files::CLIENTS_FILE;
 use hathi_postgres::data_dir::atomic_files::linked_directories;
+use hathi_postgres::data_dir::cluster_notes::{ClientsNote, read_note};
 use hathi_postgres::data_dir::old_data;
 use hathi_postgres::repository::{
     self, BackupError, Range, SharedPoint, Wanted, format_time, verification,
@@ -129,12 +131,13 @@ pub async fn complete(args: &InitArgs) -> anyhow::Result<InitArgs> {
     Ok(args)
 }
 
-/// Checks the repositories, restores the data if that is asked for, and returns the node's file with what follows.
+/// Checks the repositories, restores the data if that is asked for, and returns the node's file with what follows. After
+/// a rebuild it also returns how clients reached the original.
 pub async fn prepare(
     plan: &NodePlan<'_>,
     mut text: String,
     is_joining: bool,
-) -> anyhow::Result<String> {
+) -> anyhow::Result<(String, Option<ClientsNote>)> {
     let options = plan.args.backup.clone();
     if let Some(location) = &options.backup {
         let edited = hathi_config::with_repository(
@@ -146,7 +149,7 @@ pub async fn prepare(
         text = edited.context("--backup")?;
     }
     if options.from_backup.is_none() && adopt::parse(&text)?["backup"]["repository"].is_null() {
-        return Ok(text);
+        return Ok((text, None));
     }
     let step = Step {
         options,
@@ -163,9 +166,8 @@ pub async fn prepare(
     let mut child =
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).current_dir("/").spawn()?;
     let _held = child.stdin.take();
-    let answer: Result<String, String> =
-        serde_json::from_slice(&child.wait_with_output().await?.stdout)
-            .context("the work on the repository was interrupted")?;
+    let answer: Result<_, String> = serde_json::from_slice(&child.wait_with_output().await?.stdout)
+        .context("the work on the repository was interrupted")?;
     answer.map_err(|why| anyhow!("nothing was written: {}", escape_controls(&why)))
 }
 
@@ -173,14 +175,17 @@ pub async fn prepare(
 pub fn serve(step: &str) -> anyhow::Result<()> {
     let (step, text): (Step, _) =
         (serde_json::from_str(step)?, std::env::var(CONFIGURATION_VARIABLE)?);
-    let result = run_step(&step, &load_settings(None)?, text, async {
+    let settings = load_settings(None)?;
+    let result = run_step(&step, &settings, text, async {
         // The first process ends at these, and this one must clean up then.
         let _caught =
             [SignalKind::interrupt(), SignalKind::hangup(), SignalKind::terminate()].map(signal);
         hathi_ctl::console::read_line(std::io::stdin()).await
     })?;
+    let original: Option<ClientsNote> = (step.options.purpose == Some(Purpose::Rebuild))
+        .then(|| read_note(&settings.data_dir, CLIENTS_FILE).unwrap_or_default());
     // Only a first process that has ended does not read this.
-    let _ = serde_json::to_writer(std::io::stdout(), &result);
+    let _ = serde_json::to_writer(std::io::stdout(), &result.map(|text| (text, original)));
     Ok(())
 }
 

@@ -14,6 +14,7 @@ mod neighbours;
 mod next_steps;
 mod plan;
 mod questions;
+mod rebuild;
 pub mod renew;
 mod report;
 pub mod set_floating_address;
@@ -197,9 +198,13 @@ async fn create_node(args: &InitArgs, invitation: Option<join::Invitation>) -> a
         return finish(&plan, &secret, &file, user.as_ref(), &text, None);
     }
     let may_create = is_restored || invitation.as_ref().is_none_or(|it| it.is_new_group);
-    let mut text =
-        backup::prepare(&plan, text, args.join.is_some() && !(may_create && invitation.is_some()))
-            .await?;
+    let is_joining = args.join.is_some() && !(may_create && invitation.is_some());
+    let (mut text, original) = backup::prepare(&plan, text, is_joining).await?;
+    if let Some(original) = original {
+        for line in rebuild::resume(&mut plan, original, &secret, &file, &adopt::parse(&text)?) {
+            args.report.print_line(format!("warning: {line}"));
+        }
+    }
     text.extend(
         args.backup.from_backup.iter().map(|it| format!("{}{it:?}\n", converge::RESTORED_LINE)),
     );

@@ -348,7 +348,7 @@ fn is_network(text: &str) -> bool {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use super::*;
     use clap::Parser;
     use hathi_secret::ClusterSecret;
@@ -359,11 +359,11 @@ mod tests {
         args: InitArgs,
     }
 
-    fn arguments(options: &[&str]) -> InitArgs {
+    pub fn arguments(options: &[&str]) -> InitArgs {
         CommandLine::parse_from(["init", "--yes"].iter().chain(options).copied()).args
     }
 
-    async fn first_node(args: &InitArgs, nodes: usize) -> anyhow::Result<NodePlan<'_>> {
+    pub async fn first_node(args: &InitArgs, nodes: usize) -> anyhow::Result<NodePlan<'_>> {
         Ok(NodePlan {
             args,
             cluster: "main".into(),

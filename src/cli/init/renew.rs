@@ -35,7 +35,7 @@ pub struct RenewArgs {
     pub report: Report,
 }
 
-fn parse_host(text: &str) -> Result<String, &'static str> {
+pub(super) fn parse_host(text: &str) -> Result<String, &'static str> {
     let is_name =
         !text.is_empty() && text.chars().all(|c| c.is_ascii_alphanumeric() || "-_.*".contains(c));
     let is_host = is_name || text.parse::<std::net::IpAddr>().is_ok();

@@ -3,6 +3,7 @@
 //! ```text
 //!  DATA/pgsql_tmp.hathi.records   the newest records of the DCS that this member has seen
 //!  DATA/hathi.operation           the last restore and upgrade, and the removed members
+//!  DATA/hathi.clients             how clients reach the cluster
 //!  DATA_cluster.seen              the name of the cluster, once it is known to have data
 //!  DATA_cluster.create            an operator's permit for a new cluster, unless bootstrap.permit_file names another file
 //! ```
@@ -43,6 +44,20 @@ impl OperationsNote {
         }
         write_note(data_dir, OPERATIONS_FILE, self)
     }
+}
+
+/// What clients depend on, and the dynamic configuration lacks. It has no secret.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ClientsNote {
+    pub port: Option<u16>,
+    pub floating_address: Option<std::net::IpAddr>,
+    /// The public name of the secret from which the authority is derived.
+    pub secret_name: Option<String>,
+    /// The further names in the member's certificate.
+    pub hosts: Vec<String>,
+    /// The certificates by which earlier authorities vouch for the present one, as PEM.
+    pub chain: String,
 }
 
 /// Returns a note; `None` if it is missing or damaged.
