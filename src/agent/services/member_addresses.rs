@@ -49,25 +49,30 @@ fn is_among(removed: &[MemberName], name: &MemberName) -> bool {
     removed.iter().any(|other| other.slot_name() == name.slot_name())
 }
 
+/// Members with their hosts, and whether they lack a stream. A change of that makes the names be resolved again, because
+/// the machine may have booted with another address.
+type Hosts = BTreeSet<(MemberName, String, bool)>;
+
 /// Lists the hosts of the members. The embedded store knows a new one before it has a record.
-fn hosts_of(view: &ClusterView) -> BTreeSet<(MemberName, String)> {
+fn hosts_of(view: &ClusterView) -> Hosts {
     let of_records = view.members.iter().filter_map(|member| {
         Some((
             member.name.clone(),
             hathi_rest::cluster::host_and_port(member.data.conn_url.as_deref()?)?.0,
+            !member.data.is_streaming(),
         ))
     });
     let servers = view.store.iter().flat_map(|store| &store.servers);
     // Until a server has told its name, it may be a witness.
     let servers = servers.filter(|server| !server.is_witness && server.name != server.address);
     let of_store = servers.filter_map(|server| {
-        Some((server.name.as_str().into(), Address::parse(&server.address, None)?.host))
+        Some((server.name.as_str().into(), Address::parse(&server.address, None)?.host, false))
     });
     of_records.chain(of_store).collect()
 }
 
-async fn resolve(hosts: &BTreeSet<(MemberName, String)>) -> Vec<(MemberName, IpAddr)> {
-    let lookups = hosts.iter().map(|(name, host)| async move {
+async fn resolve(hosts: &Hosts) -> Vec<(MemberName, IpAddr)> {
+    let lookups = hosts.iter().map(|(name, host, _)| async move {
         let found = timeout(LOOKUP_TIMEOUT, tokio::net::lookup_host((host.as_str(), 0))).await;
         let found = found.ok().and_then(Result::ok).into_iter().flatten();
         found.map(|address| (name.clone(), address.ip().to_canonical())).collect::<Vec<_>>()
@@ -79,7 +84,7 @@ async fn resolve(hosts: &BTreeSet<(MemberName, String)>) -> Vec<(MemberName, IpA
 async fn read_members(
     dcs: &dyn Dcs,
     group: Option<CitusGroup>,
-) -> Option<(BTreeSet<(MemberName, String)>, Vec<MemberName>)> {
+) -> Option<(Hosts, Vec<MemberName>)> {
     if group.is_none() {
         let view = dcs.load(Freshness::Watched, Deadline::in_ms(2_000)).await.ok()?;
         return Some((hosts_of(&view), view.removed_members()));
@@ -88,7 +93,9 @@ async fn read_members(
     for (group, view) in dcs.load_groups(None, Deadline::in_ms(10_000)).await.ok()? {
         // A name is unique only within its group.
         let qualify = |name: MemberName| MemberName::from(format!("{group}_{name}").as_str());
-        hosts.extend(hosts_of(&view).into_iter().map(|(name, host)| (qualify(name), host)));
+        hosts.extend(
+            hosts_of(&view).into_iter().map(|(name, host, waits)| (qualify(name), host, waits)),
+        );
         removed.extend(view.removed_members().into_iter().map(qualify));
     }
     Some((hosts, removed))

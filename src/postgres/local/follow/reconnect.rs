@@ -4,9 +4,11 @@
 //! primary takes a fraction of that, and in synchronous mode no commit ends until the standby is back.
 
 use crate::follow::Follower;
-use hathi_dcs::{Deadline, MemberName, Role, State};
+use hathi_dcs::{Deadline, MemberName, Millis, Role, State, boottime};
 use hathi_model::observation::ServerStatus;
+use hathi_pgclient::session::{ConnectTarget, Session, literal};
 use hathi_postgres_data_dir::blocking::run_blocking;
+use hathi_postgres_server::sql::remote::address_in;
 use hathi_postgres_settings::postgresql_conf::RecoverySettings;
 use rustix::process::Signal;
 
@@ -44,6 +46,35 @@ impl Follower {
             })
             .await;
         }
+    }
+
+    /// Ends a WAL sender that holds this standby's slot on its upstream, and is older than this server. After a boot with
+    /// another address nothing tells it that its peer is gone, until `wal_sender_timeout`. `None`: it could not be tried.
+    pub async fn end_old_sender(&self, by: Deadline) -> Option<()> {
+        let (row, settings) = (self.monitor.last_known().row?, self.server.settings());
+        let started_at = Millis(self.supervisor.postmaster()?.id.start_ms());
+        let target = ConnectTarget::remote(
+            &address_in(&row.primary_conninfo)?,
+            &settings.superuser,
+            QUERY_LIMIT_MS,
+        );
+        let session = Session::open(target.first()?, by).await.ok()?;
+        let query = format!(
+            "SELECT pg_terminate_backend(pid) FROM pg_get_replication_slots() JOIN pg_stat_get_activity(NULL) \
+             ON pid = active_pid WHERE slot_name = {} AND backend_type = 'walsender' \
+             AND backend_start < now() - interval '{} ms'",
+            literal(&row.primary_slot_name),
+            boottime().since(started_at),
+        );
+        let ended = session.rows(&query, by).await;
+        session.close(by).await;
+        if !ended.ok()?.is_empty() {
+            tracing::info!(
+                "an earlier connection held the slot {}, and was ended",
+                row.primary_slot_name
+            );
+        }
+        Some(())
     }
 
     /// True if a limit that a standby shares with its primary waits for a restart, to be raised. The restarted

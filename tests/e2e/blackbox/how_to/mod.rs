@@ -134,6 +134,45 @@ async fn passwords_and_nodes() {
     machines.run(5, "hathi witness --check /etc/hathi/main.yml").await;
 }
 
+/// The members know each other by host names.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_machine_gets_another_address() {
+    let mut machines = Machines::new();
+    (1..=3).for_each(|n| machines.boot(n));
+    let name = async |machines: &Machines, address: &str| {
+        let hosts = format!("127.0.0.1 localhost\n10.0.0.1 db1\n{address} db2\n10.0.0.3 db3\n");
+        for n in ALL {
+            machines.write(n, "/etc/hosts", &hosts).await;
+        }
+        machines
+            .run(2, &format!("ip address flush dev eth0; ip address add {address}/24 dev eth0"))
+            .await;
+    };
+    name(&machines, "10.0.0.2").await;
+    for n in ALL {
+        let init = "hathi init --yes --nodes db1,db2,db3 --bin-dir /usr/lib/postgresql/15/bin";
+        machines.run(n, &format!("{init} --address db{n} --secret-file - <<<{:032}", 7)).await;
+        // Without the agent's help, the old connection would keep the slot for ever.
+        let keys =
+            "{bootstrap: {dcs: {loop_wait: 2, postgresql: {parameters: {wal_sender_timeout: 0}}}}}";
+        machines.edit(n, keys).await;
+    }
+    for n in ALL {
+        machines.run(n, "systemctl start hathi@main").await;
+    }
+    machines.lead(1).await;
+    machines.shows(2, "curl -sSk https://db2:8008/metrics", "own_address").await;
+
+    name(&machines, "10.0.0.12").await;
+    let problem = "db2 is now 10.0.0.12, and this member still listens on its former address";
+    machines.shows(2, "cat /mnt/db2.log", problem).await;
+    machines.run(2, "systemctl stop hathi@main; systemctl start hathi@main").await;
+    let state = "SELECT state FROM pg_stat_replication WHERE client_addr = '10.0.0.12'";
+    machines.has(1, state, "streaming").await;
+    machines.shows(2, "cat /mnt/db2.log", "an earlier connection held the slot db2").await;
+    machines.is_healthy_under(1).await;
+}
+
 async fn change_passwords(machines: &Machines) {
     let mut page = Runbook::open("change-passwords.md");
     machines.follow(&mut page, "Change all passwords", &[2]).await;
