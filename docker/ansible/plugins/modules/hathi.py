@@ -71,7 +71,7 @@ def main():
     if status != 0:
         module.fail_json(msg=document.pop("error", None) or "; ".join(document["messages"]), **document)
     document.setdefault("changed", not is_reader)
-    module.exit_json(**document)
+    module.exit_json(notices=errors.splitlines(), **document)
 
 
 if __name__ == "__main__":

@@ -16,6 +16,9 @@ hathi_floating_address: ""
 hathi_balancer: ""
 # A directory that all nodes share, or s3://BUCKET/PATH.
 hathi_backup: ""
+# If no host has the cluster, restore it from hathi_backup. The options are those of `hathi init --from-backup`, such as time.
+hathi_rebuild: false
+hathi_rebuild_options: {}
 # PostgreSQL's parameters, and other keys of the dynamic configuration. The value null removes a key.
 hathi_parameters: {}
 hathi_settings: {}

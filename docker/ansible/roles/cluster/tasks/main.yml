@@ -19,6 +19,10 @@
       hathi_clients must be a list of networks such as 10.0.0.0/24
       {% elif hathi_balancer not in ['', 'haproxy', 'pgbouncer', 'none'] %}
       hathi_balancer must be haproxy, pgbouncer or none
+      {% elif hathi_is_lost and not hathi_backup %}
+      hathi_rebuild needs the repository in hathi_backup
+      {% elif hathi_is_lost and hathi_active_hosts != groups[hathi_group] %}
+      hathi_rebuild needs all hosts of the group {{ hathi_group }}, because one of the others may still have the cluster
       {% elif hathi_before.stat.islnk | default(false) %}
       {{ hathi_file }} is not from `hathi init`; use only the playbook `update` for this cluster
       {% endif %}

@@ -49,21 +49,17 @@
   register: hathi_node
   when: hathi_before.stat.exists
 
+- name: Rebuild a lost cluster
+  ansible.builtin.import_tasks: rebuild.yml
+  when: hathi_is_lost
+
 - name: Make a new node
   hathi.postgresql.hathi:
     argv: [init, --start]
     options: "{{ hathi_node_options | combine(hathi_new_node_options, hathi_init_options) }}"
     secret: "{{ hathi_secret }}"
-  when: not hathi_before.stat.exists
+  when: not hathi_before.stat.exists and hathi_restored is skipped
 
-- name: Wait until a new node is a member
-  hathi.postgresql.hathi:
-    cluster: "{{ hathi_cluster }}"
-    argv: [list]
-    options: {time-limit: 2}
-  register: hathi_joined
-  until: >-
-    hathi_joined.clusters[0].members | default([]) | selectattr('state', 'in', ['running', 'streaming'])
-    | selectattr('host', 'eq', hathi_own_address | lower) | list | length > 0
-  retries: "{{ hathi_timeout | int // 5 }}"
-  when: not hathi_before.stat.exists and not ansible_check_mode
+- name: Wait for a new node
+  ansible.builtin.import_tasks: joined.yml
+  when: not hathi_before.stat.exists

@@ -14,6 +14,7 @@ hathi_old_hosts: >-
      | map(attribute='inventory_hostname') | list }}
 # One host of each cluster does the work for all. run_once would choose one for the whole play.
 hathi_is_first: "{{ inventory_hostname == (hathi_old_hosts + hathi_active_hosts) | first }}"
+hathi_is_lost: "{{ hathi_rebuild | bool and not hathi_old_hosts }}"
 
 hathi_node_options:
   cluster: "{{ hathi_cluster }}"
