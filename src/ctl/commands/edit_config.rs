@@ -12,11 +12,9 @@ pub(super) mod difference;
 mod editor;
 mod programs;
 
-use super::diff::fetch_profile;
 use crate::connection::{Cluster, Context};
-use crate::operations::preflight;
+use crate::operations::{applied_config, preflight};
 use crate::outcome::{CtlError, Outcome};
-use crate::reports::reported_problem::LONG_TIMEOUT;
 use check::ConfigCheck;
 use hathi_dcs::{ClusterView, DcsError, Expect, Stored};
 use hathi_rest::config_patch::apply_patch;
@@ -45,6 +43,9 @@ pub struct EditConfigArguments {
     /// Do not ask for confirmation
     #[arg(long)]
     force: bool,
+    /// Store a configuration that has mistakes, after a warning
+    #[arg(long)]
+    yes_i_am_aware: bool,
     /// Show and check the change, and store nothing
     #[arg(long, conflicts_with = "force")]
     dry_run: bool,
@@ -63,7 +64,7 @@ pub async fn run(
     let mut after = match changes::apply_arguments(arguments, &before).await? {
         Some(after) => after,
         None => {
-            let check = (!arguments.force).then_some(&check);
+            let check = (!arguments.yes_i_am_aware).then_some(&check);
             editor::edit(context.console, &cluster.name, &before, check).await?
         }
     };
@@ -77,7 +78,6 @@ pub async fn run(
             Ok(false) => return Ok(report_result(context, false, before)),
             Err(error) => return Err(error),
         }
-        // Scripts need `--force` to avoid the question, so it does not overrule this.
         preflight::check_config(context, &view, &after).await?;
         if arguments.dry_run {
             return Ok(report_result(context, true, after));
@@ -92,7 +92,13 @@ pub async fn run(
         match outcome {
             WriteOutcome::Stored => {
                 context.console.print_line("Configuration changed");
-                warn_of_overrides(context, &view, &changes::patch(&before, &after)).await;
+                let patch = changes::patch(&before, &after);
+                if let Some((section, leader)) = patch.get("postgresql").zip(view.leader_member()) {
+                    let changed = || section["parameters"].as_object().into_iter().flatten();
+                    let is_changed =
+                        |name: &str| changed().any(|(it, _)| it.eq_ignore_ascii_case(name));
+                    applied_config::warn_unless_in_force(context, leader, &after, is_changed).await;
+                }
                 return Ok(report_result(context, true, after));
             }
             WriteOutcome::Unknown(error) => {
@@ -116,22 +122,6 @@ fn report_result(context: &Context<'_>, is_changed: bool, config: Map<String, Va
     context.console.set_json_field("changed", is_changed);
     context.console.set_json_field("config", config);
     Outcome::Done
-}
-
-/// Names the changed parameters that have no effect on the leader. The change is stored, so a late answer is not awaited.
-async fn warn_of_overrides(context: &Context<'_>, view: &ClusterView, patch: &Map<String, Value>) {
-    let changed = patch.get("postgresql").and_then(|it| it["parameters"].as_object());
-    let Some((changed, leader)) = changed.zip(view.leader_member()) else { return };
-    let answer = tokio::time::timeout(LONG_TIMEOUT, fetch_profile(context, leader)).await;
-    let Ok(Ok(profile)) = answer else { return };
-    for name in
-        profile.altered.iter().filter(|it| changed.keys().any(|key| key.eq_ignore_ascii_case(it)))
-    {
-        context.console.warn(format!(
-            "ALTER SYSTEM overrides {name} on {}; run ALTER SYSTEM RESET {name} there, and reload",
-            leader.name
-        ));
-    }
 }
 
 /// Returns the configuration in the DCS. One that is no mapping can only be replaced.
@@ -175,19 +165,16 @@ async fn confirm_change(
     for remark in findings.remarks {
         console.warn(remark);
     }
-    if arguments.force {
-        for mistake in findings.mistakes {
-            console.warn(mistake);
-        }
-        return Ok(true);
-    }
-    if !findings.mistakes.is_empty() {
+    if !findings.mistakes.is_empty() && !arguments.yes_i_am_aware {
         let why = findings.mistakes.join("\n");
         return Err(CtlError::refused(format!(
-            "{why}\nNothing is stored; --force stores it as it is"
+            "{why}\nNothing is stored; --yes-i-am-aware stores it as it is"
         )));
     }
-    if arguments.dry_run {
+    for mistake in findings.mistakes {
+        console.warn(mistake);
+    }
+    if arguments.force || arguments.dry_run {
         return Ok(true);
     }
     if [&arguments.apply, &arguments.replace].iter().any(|file| file.as_deref() == Some("-")) {

@@ -182,7 +182,7 @@ impl CtlCommand {
             Self::AcceptLoss(arguments) => accept_loss::run(context, arguments).await,
             Self::Pause(arguments) => pause::run(context, arguments, true, false).await,
             Self::Resume(arguments) => {
-                pause::run(context, &arguments.common, false, arguments.force).await
+                pause::run(context, &arguments.common, false, arguments.yes_i_am_aware).await
             }
             Self::Remove(arguments) => remove::run(context, arguments).await,
             Self::Backup(arguments) => backup::run(context, arguments).await,

@@ -31,15 +31,18 @@ pub struct ResumeArguments {
     pub common: PauseArguments,
     /// Resume also if a primary seems to run without its agent, or beside the leader
     #[arg(long)]
-    pub force: bool,
+    pub yes_i_am_aware: bool,
+    /// Has no effect, because this command asks nothing
+    #[arg(long, hide = true)]
+    force: bool,
 }
 
-/// Pauses the cluster, or resumes it. `force`: without the checks before the end of a pause.
+/// Pauses the cluster, or resumes it. `is_aware`: without the checks before the end of a pause.
 pub async fn run(
     context: &Context<'_>,
     arguments: &PauseArguments,
     pause: bool,
-    force: bool,
+    is_aware: bool,
 ) -> Result<Outcome, CtlError> {
     let cluster = super::connect(context, arguments.cluster_name.as_deref()).await?;
     let view = cluster.load_view().await?;
@@ -47,7 +50,7 @@ pub async fn run(
         let text = if pause { "Cluster is already paused" } else { "Cluster is not paused" };
         return Err(CtlError::refused(groups::line_about(cluster.group, text)));
     }
-    if !pause && !force {
+    if !pause && !is_aware {
         check_resume(context, &view).await?;
     }
     if let Some(address) =
@@ -97,7 +100,8 @@ pub async fn run(
 
 /// Checks that the end of the pause neither makes a second primary nor discards the commits of one.
 async fn check_resume(context: &Context<'_>, view: &ClusterView) -> Result<(), CtlError> {
-    preflight::check_no_unmanaged_primary(context, view, "; --force ends it all the same").await?;
+    let way_out = "; --yes-i-am-aware ends it all the same";
+    preflight::check_no_unmanaged_primary(context, view, way_out).await?;
     let Some(leader) = view.leader_name() else {
         let absent = vanished_names(view).join(", ");
         if !absent.is_empty() {
@@ -111,7 +115,7 @@ async fn check_resume(context: &Context<'_>, view: &ClusterView) -> Result<(), C
         None => Ok(()),
         Some(Member { name, .. }) => Err(CtlError::refused(format!(
             "{name} runs as a primary beside the leader {leader}, and its commits may be removed when the pause ends; stop \
-             it and save its data first (runbook: docs/runbooks/two-timelines.md), or give --force"
+             it and save its data first (runbook: docs/runbooks/two-timelines.md), or give --yes-i-am-aware"
         ))),
     }
 }

@@ -35,6 +35,9 @@ pub struct SwitchoverArguments {
     /// Do not ask for confirmation
     #[arg(long)]
     force: bool,
+    /// Accept a next leader that may not work as the primary
+    #[arg(long)]
+    yes_i_am_aware: bool,
 }
 
 /// `failover`
@@ -67,8 +70,17 @@ pub async fn failover(
     arguments: &FailoverArguments,
 ) -> Result<Outcome, CtlError> {
     let FailoverArguments { cluster_name, candidate, site, force } = arguments.clone();
-    let (leader, scheduled) = (None, None);
-    let options = SwitchoverArguments { cluster_name, leader, candidate, site, scheduled, force };
+    // A failover is the way out of an outage, so it takes any member that can lead.
+    let (leader, scheduled, yes_i_am_aware) = (None, None, true);
+    let options = SwitchoverArguments {
+        cluster_name,
+        leader,
+        candidate,
+        site,
+        scheduled,
+        force,
+        yes_i_am_aware,
+    };
     change_leader(context, &options, false).await
 }
 
@@ -101,6 +113,13 @@ async fn change_leader(
     failover.candidate =
         ask_candidate(console, &cluster.name, &view, options, is_switchover).await?;
     failover.site = options.site.clone().filter(|_| failover.candidate.is_none());
+    if let Err(doubt) = preflight::check_successor(&view, &failover) {
+        if !options.yes_i_am_aware {
+            let text = format!("{doubt}; fix that first, or give --yes-i-am-aware");
+            return Err(CtlError::refused(text));
+        }
+        console.print_notice(format!("Warning: {doubt}"));
+    }
     if is_switchover {
         failover.scheduled_at = ask_schedule(console, &view, options).await?;
     } else {
@@ -195,21 +214,6 @@ async fn ask_candidate(
         return Err(CtlError::refused(format!(
             "Member {name} does not exist in {place} or is tagged as nofailover"
         )));
-    }
-    // The agents refuse a member that cannot lead at all.
-    let fitness = view.member(&name).map(|member| member.data.fitness()).unwrap_or_default();
-    let binding = if is_switchover { fitness } else { fitness.overruled() };
-    if let (Ok(()), Err(why)) = (binding.to_lead(), fitness.to_take_over()) {
-        let effect = if fitness.has(hathi_dcs::Unfit::Collation) {
-            "run REINDEX before clients write"
-        } else {
-            "it may not work as the primary"
-        };
-        let doubt = format!("{name} {}, so {effect}", why.describe());
-        if is_switchover && !options.force {
-            return Err(CtlError::refused(format!("{doubt}; fix that first, or use --force")));
-        }
-        console.print_notice(format!("Warning: {doubt}"));
     }
     Ok(Some(name))
 }

@@ -103,16 +103,26 @@ fn the_control_file_does_not_prove_that_wal_is_gone() {
 
 #[test]
 fn a_reinitialize_chooses_its_way_and_its_source() {
-    for (full, optime, expected) in
-        [(false, 1 << 20, "b, else c"), (true, 1 << 20, "c"), (true, 2 << 30, "b")]
-    {
+    // The member with the index `damaged` has a damaged page.
+    for (full, optime, offers, damaged, expected) in [
+        (false, 1 << 20, true, None, "b, else c"),
+        (true, 1 << 20, true, None, "c"),
+        (true, 2 << 30, true, None, "b"),
+        (true, 1 << 20, true, Some(2), "b"),
+        (true, 1 << 20, false, None, "b"),
+        (true, 1 << 20, false, Some(1), "c"),
+    ] {
         let mut scene = Scenario::replica().set(|script| {
             (script.pg.tries_delta_copy, script.view.status.optime) = (true, Lsn(optime));
-            script.view.members[2].data.tags.insert("clonefrom".into(), true.into());
+            script.view.members[2].data.tags.insert("clonefrom".into(), offers.into());
+            if let Some(member) = damaged.and_then(|at: usize| script.view.members.get_mut(at)) {
+                member.data.unfit = hathi_dcs::Unfit::DamagedPage.into();
+            }
             script.view.members[2].data.replay_lsn = Some(Lsn(1_000));
         });
         let (came, _) = scene.asked(Some(&MemberCommand::Reinitialize {
             force: false,
+            keeps_commits: false,
             from_leader: false,
             full,
         }));

@@ -263,6 +263,7 @@ mod tests {
             apply: file("apply", "{ttl: 10, gone: null, loop_wait: 5}"),
             replace: file("replace", "{gone: 1, ttl: 5, postgresql: {use_slots: on}}"),
             force: false,
+            yes_i_am_aware: false,
         };
         let after = apply_arguments(&arguments, &map(json!({"old": 1}))).await.unwrap().unwrap();
         let expected = json!({

@@ -17,7 +17,7 @@ const TRY_PARAMETERS_MS: u64 = 3_000;
 /// What is wrong with a change.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CheckFindings {
-    /// They are stored only with `--force`.
+    /// They are stored only with `--yes-i-am-aware`.
     pub mistakes: Vec<String>,
     /// They are shown, and do not keep the change from being stored.
     pub remarks: Vec<String>,

@@ -98,7 +98,8 @@ impl TextFault {
     /// Returns the lines that stand above the text when the editor opens again. They move the text down, and with it
     /// the line of the fault.
     fn header_lines(&self) -> String {
-        let advice = "Correct it, or save it unchanged to give up. --force stores it as it is.";
+        let advice =
+            "Correct it, or save it unchanged to give up. --yes-i-am-aware would store it.";
         let below = self.texts.len() + 1;
         let location = self.line.map(|line| format!("line {}: ", line + below)).unwrap_or_default();
         let texts = self.texts.iter().map(|text| format!("{MARK}{location}{text}\n"));

@@ -5,6 +5,7 @@ use crate::commands::restart;
 use crate::commands::switchover::{send_request, switchover_request};
 use crate::connection::{Cluster, Context};
 use crate::console::Console;
+use crate::operations::preflight;
 use crate::operations::replies::{self, Replies};
 use crate::outcome::CtlError;
 use crate::plan::{self, PlannedOperation};
@@ -106,6 +107,7 @@ async fn switch_over(
     view: &ClusterView,
     request: &SwitchoverRequest,
 ) -> Result<(), CtlError> {
+    preflight::check_successor(view, &request.failover).map_err(CtlError::refused)?;
     let reply = send_request(context, cluster, view, request).await?;
     context.console.print_line(match reply.status {
         200 | 202 => reply.text,
