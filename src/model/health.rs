@@ -4,7 +4,7 @@ use crate::peers::PeerFindings;
 use hathi_dcs::{ClosedPorts, ExternalVoter, Fitness, MemberName};
 use serde::{Deserialize, Serialize};
 
-/// The results of the agent's checks. The HA loop publishes them, and decides only by `fitness`.
+/// The results of the agent's checks. The HA loop publishes them, and decides only by `fitness` and `misses_clients`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HealthFindings {
     pub peers: PeerFindings,
@@ -19,4 +19,6 @@ pub struct HealthFindings {
     pub fitness: Fitness,
     /// An interface of this machine has the floating address. No forecast needs this.
     pub holds_floating_address: bool,
+    /// This member accepts writes, and clients have long not reached it at the floating address.
+    pub misses_clients: bool,
 }

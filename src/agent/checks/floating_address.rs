@@ -4,8 +4,8 @@
 //!  interfaces ─────────────────────► is it held? ──► member record
 //!  router's socket, snapshot, view ──────┴─────────► problem `floating_address`
 //! ```
-//! The agent never changes an address. A standby that could not hold it comes last as a successor, so a false report of
-//! the router can change who is elected, but not whether a member is.
+//! The agent never changes an address. A standby that could not hold it comes last as a successor, and a primary hands
+//! over, so a false report of the router can change who leads, but not whether a member does.
 
 use super::{Check, Delay, Outcome, Parts, Schedule, client_connections};
 use futures::FutureExt;
@@ -52,7 +52,7 @@ impl Check for FloatingAddress {
     fn schedule(&mut self, parts: &Parts, snapshot: &Snapshot) -> Schedule {
         let configured = snapshot.settings.floating_address;
         if self.0.take_if(|(check, ..)| Some(check.address) != configured).is_some() {
-            snapshot.check_results.change(&parts.events, |it| it.holds_floating_address = false);
+            publish(parts, snapshot, false, false);
         }
         let Some(address) = configured else { return Schedule::Off };
         self.0.get_or_insert_with(|| {
@@ -84,7 +84,7 @@ impl Check for FloatingAddress {
                     (false, Some(Problem::with_advice(KIND, &what, advice)))
                 }
             };
-        snapshot.check_results.change(&parts.events, |it| it.holds_floating_address = is_held);
+        publish(parts, snapshot, is_held, check.misses_clients);
         Some(Vec::from_iter(problem))
     }
 
@@ -96,6 +96,12 @@ impl Check for FloatingAddress {
         }
         std::future::pending().await
     }
+}
+
+fn publish(parts: &Parts, snapshot: &Snapshot, is_held: bool, misses_clients: bool) {
+    snapshot.check_results.change(&parts.events, |it| {
+        (it.holds_floating_address, it.misses_clients) = (is_held, misses_clients);
+    });
 }
 
 /// Sends each status of the router, and `None` while there is none. It never ends.
@@ -129,6 +135,12 @@ async fn read_status(stream: &mut BufReader<UnixStream>) -> Option<RouterStatus>
 /// Decides whether the address is a problem of this member.
 struct AddressCheck {
     address: IpAddr,
+    /// This primary is not reached at the address, and another member might be.
+    misses_clients: bool,
+    /// It missed clients when it last was the primary. A standby cannot test whether it would again.
+    has_failed: bool,
+    /// Time since which another member has been reached at the address.
+    replaced_since: Delay,
     /// The node's file and the router's unit, for the commands in the advice.
     file: String,
     unit: String,
@@ -146,7 +158,18 @@ impl AddressCheck {
         let unit = format!("hathi-route@{name}");
         let file = file.and_then(Path::to_str).unwrap_or("FILE").to_owned();
         let (misplaced_since, fault_since, connection) = Default::default();
-        Self { address, file, unit, misplaced_since, fault_since, connection }
+        let (misses_clients, has_failed, replaced_since) = Default::default();
+        Self {
+            address,
+            misses_clients,
+            has_failed,
+            replaced_since,
+            file,
+            unit,
+            misplaced_since,
+            fault_since,
+            connection,
+        }
     }
 
     /// Connects to the primary that holds the address as a client would, unless that has succeeded lately.
@@ -178,9 +201,17 @@ impl AddressCheck {
             && !snapshot.is_isolated
             && snapshot.settings.standby_cluster.is_none();
         let may_hold = leads || (snapshot.is_paused_without_view(now) && serves_writes(snapshot));
-        let is_missing = may_hold && serves_writes(snapshot) && !is_held;
+        let is_primary = may_hold && serves_writes(snapshot);
+        let is_missing = is_primary && !is_held;
         let fault = self.find_fault(snapshot, router, is_missing, now);
         let is_lasting = self.fault_since.has_passed(fault.is_some(), now, GRACE_MS);
+        // No client depends on an address on which the server has yet to listen.
+        let is_refused = matches!(self.connection, Some((_, Err(_))))
+            && !snapshot.postgres.pending_restart.contains_key("listen_addresses");
+        // The router of a former leader whose agent was killed takes the successor for a stranger.
+        let stranger = router.and_then(|it| it.stranger.as_ref()).filter(|_| may_hold);
+        self.misses_clients = is_lasting && (is_missing || is_refused) && stranger.is_none();
+        let earlier_fault = self.recall_failure(snapshot, is_primary, router.is_some(), now);
         let ttl_ms = snapshot.settings.timing.ttl_ms();
         if self.misplaced_since.has_passed(is_held && !may_hold, now, ttl_ms) {
             let what = format!("this member is no primary, and has the floating address {address}");
@@ -188,8 +219,7 @@ impl AddressCheck {
                           from the configuration of the network or the program that has added it";
             return Some(Problem::with_advice(KIND, &what, advice));
         }
-        // The router of a former leader whose agent was killed takes the successor for a stranger.
-        if let Some(stranger) = router.and_then(|it| it.stranger.as_ref()).filter(|_| may_hold) {
+        if let Some(stranger) = stranger {
             let what = format!(
                 "another machine ({stranger}) answers for the floating address {address} too"
             );
@@ -197,7 +227,38 @@ impl AddressCheck {
                 "find the machine with that hardware address, and remove the address there";
             return Some(Problem::with_advice(KIND, &what, advice));
         }
-        fault.filter(|_| is_lasting)
+        fault.filter(|_| is_lasting).or(earlier_fault)
+    }
+
+    /// Returns the problem of a former primary that clients did not reach, so that a fault of all machines moves the
+    /// primary to each of them only once. It ends with a restart of the router, or when a successor works.
+    fn recall_failure(
+        &mut self,
+        snapshot: &Snapshot,
+        is_primary: bool,
+        has_router: bool,
+        now: Millis,
+    ) -> Option<Problem> {
+        let leader = snapshot.valid_view(now).and_then(|view| view.leader_member());
+        let works = leader.is_some_and(|it| {
+            it.data.holds_floating_address && !it.data.fitness().has(Unfit::FloatingAddress)
+        });
+        let is_replaced = self.replaced_since.has_passed(works, now, 2 * GRACE_MS);
+        let has_failed =
+            if is_primary { self.misses_clients } else { self.has_failed && !is_replaced };
+        self.has_failed = has_failed && has_router;
+        self.has_failed.then(|| {
+            let Self { address, unit, .. } = self;
+            let what =
+                format!("clients did not reach this member at {address} while it was the primary");
+            let advice = format!(
+                "remove the cause that the agent's log names, and run `systemctl restart {unit}`"
+            );
+            Problem {
+                unfit: Some(Unfit::FloatingAddress),
+                ..Problem::with_advice(KIND, &what, &advice)
+            }
+        })
     }
 
     /// Returns the first cause for which clients do not find the primary at the address, or would not after a
@@ -305,6 +366,9 @@ mod tests {
                     Some(RemotePrimary { conn_url: None });
             }
             "standby" => leader = json!({"agent": agent, "floating_address": "10.0.0.9"}),
+            "below the holder" => {
+                leader = json!({"floating_address": "10.0.0.9", "holds_floating_address": true});
+            }
             "below another" => leader = json!({"agent": agent, "floating_address": "10.0.0.8"}),
             "below none" => leader = json!({"agent": agent}),
             "below Patroni" => leader = json!({}),
@@ -391,6 +455,54 @@ mod tests {
             check.check_connection(&primary, is_held, Millis(0)).await;
             let problem = check.find_fault(&primary, Some(&router), false, Millis(0));
             assert_eq!(problem.is_some(), is_fault, "{address}: {problem:?}");
+        }
+    }
+
+    #[test]
+    fn a_primary_that_clients_do_not_reach_says_so() {
+        let idle = RouterStatus::default();
+        let opposed = RouterStatus { stranger: Some("02:01".into()), ..RouterStatus::default() };
+        for (situation, router, is_held, is_refused, expected) in [
+            ("primary", None, false, false, true),
+            ("primary", Some(&idle), false, false, true),
+            ("primary", Some(&idle), true, true, true),
+            // The kernel has not removed the address yet.
+            ("primary", None, true, false, false),
+            ("primary", Some(&opposed), false, false, false),
+            ("standby", None, false, false, false),
+        ] {
+            let mut check = check();
+            check.connection = is_refused.then_some((Millis(0), Err(ErrorKind::TimedOut)));
+            let found = [0, GRACE_MS - 1, GRACE_MS].map(|ms| {
+                check.find_problem(&snapshot(situation, Millis(ms)), router, is_held, Millis(ms));
+                check.misses_clients
+            });
+            assert_eq!(found, [false, false, expected], "{situation}, {router:?}, {is_held}");
+        }
+    }
+
+    #[test]
+    fn a_former_primary_that_was_not_reached_stays_last() {
+        let idle = RouterStatus::default();
+        for (situation, router, comes_last) in [
+            ("standby", Some(&idle), true),
+            ("standby", None, false),
+            ("below the holder", Some(&idle), false),
+        ] {
+            let mut check = check();
+            let steps = [
+                (0, "primary", Some(&idle)),
+                (1, "primary", Some(&idle)),
+                (2, "standby", Some(&idle)),
+                (3, situation, router),
+                (5, situation, Some(&idle)),
+            ];
+            let found = steps.map(|(count, situation, router)| {
+                let now = Millis(count * GRACE_MS);
+                let problem = check.find_problem(&snapshot(situation, now), router, false, now);
+                problem.is_some_and(|it| it.unfit.is_some())
+            });
+            assert_eq!((found[2], found[4]), (true, comes_last), "{situation}, {router:?}");
         }
     }
 

@@ -1,4 +1,5 @@
-//! Failback: when the leader switches over to a member with a higher `failover_priority`.
+//! Failback: when the leader switches over to a member with a higher `failover_priority`, or to one that clients would
+//! reach at the floating address.
 //!
 //! What prevents flapping has to outlast the leader, so it is taken from `/history`. Every row counts, whichever member
 //! it names: a preferred member that fails in its promotion leaves no row with its own name.
@@ -19,6 +20,18 @@ const DAY_MS: u64 = 86_400_000;
 const MAX_PROMOTIONS: u32 = 6;
 /// A backlog of the replay that is always tolerated, because a busy standby is seldom without one.
 const TOLERATED_BACKLOG_BYTES: u64 = 16 << 20;
+
+/// Time in milliseconds for which the next holder of the floating address must have been healthy. Its agent reports a
+/// fault of its router after ten seconds.
+const HOLDER_HEALTHY_MS: u64 = 12_000;
+
+/// Why a leader looks for a successor.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Motive {
+    Priority,
+    /// It cannot hold the floating address. Clients are locked out, so less may stand in the way.
+    Address,
+}
 
 /// What a leader remembers for a failback.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -69,6 +82,7 @@ impl FailbackState {
     /// Returns for how many milliseconds the member must have been healthy. `None`: the leader has changed too often.
     pub fn required_ms(
         &self,
+        motive: Motive,
         settings: &HaSettings,
         history: &History,
         wall: DateTime<Utc>,
@@ -87,24 +101,40 @@ impl FailbackState {
         };
         // A failback that does not last makes two promotions.
         let doublings = (promotions / 2).saturating_add(self.attempts).min(20);
+        if motive == Motive::Address {
+            // The first promotions of a day are ordinary ones.
+            let doublings = doublings.saturating_sub((promotions / 2).min(2));
+            return Some((HOLDER_HEALTHY_MS << doublings).min(DAY_MS));
+        }
         let configured_ms = u64::from(settings.failback_after) * 1000;
         (promotions < limit).then_some((configured_ms << doublings).min(configured_ms.max(DAY_MS)))
     }
 }
 
 /// Returns the members that are preferred to this leader, the best one first.
-pub fn preferred_members<'a>(settings: &HaSettings, view: &'a ClusterView) -> Vec<&'a Member> {
+pub fn preferred_members<'a>(
+    motive: Motive,
+    settings: &HaSettings,
+    view: &'a ClusterView,
+) -> Vec<&'a Member> {
     // The others judge this member by its record, which may be older than its file.
     let published = view.member(&settings.me).map_or(i64::MAX, |me| me.data.failover_priority());
     let mine = settings.failover_priority.max(published);
     let mut members: Vec<&Member> = view.members.iter().collect();
-    members.retain(|it| it.data.failover_priority() > mine && !it.data.nofailover());
+    let is_better = |it: &Member| match motive {
+        Motive::Priority => it.data.failover_priority() > mine,
+        Motive::Address => {
+            it.name != settings.me && it.data.floating_address == settings.floating_address
+        }
+    };
+    members.retain(|it| is_better(it) && !it.data.nofailover());
     members.sort_by_key(|it| (Reverse(it.data.failover_priority()), it.name.clone()));
     members
 }
 
 /// Returns what keeps the whole cluster from a failback.
 pub fn find_obstacle(
+    motive: Motive,
     settings: &HaSettings,
     view: &ClusterView,
     has_scheduled_restart: bool,
@@ -115,13 +145,21 @@ pub fn find_obstacle(
             || data.scheduled_restart.is_some()
             || matches!(data.state, Some(State::Stopping | State::Restarting | State::Starting))
     };
+    let awaits_restart = match motive {
+        Motive::Priority => has_scheduled_restart || view.members.iter().any(restarts),
+        // The address is being introduced, and the servers do not listen there yet.
+        Motive::Address => view
+            .members
+            .iter()
+            .any(|it| it.data.pending_restart_reason.contains_key("listen_addresses")),
+    };
     if settings.pause || settings.pause_is_unclear {
         Some("the cluster is paused")
     } else if Operations::of(view).is_under_way() {
         Some("a restore or an upgrade is not finished")
     } else if settings.is_changing_passwords {
         Some("a change of the passwords is not finished")
-    } else if has_scheduled_restart || view.members.iter().any(restarts) {
+    } else if awaits_restart {
         Some("the restart of a member is pending, scheduled or under way")
     } else {
         None

@@ -1,6 +1,6 @@
 //! The leader switches over to a preferred member.
 
-use crate::rules::failback::FailbackState;
+use crate::rules::failback::{FailbackState, Motive};
 use crate::tests::effect::*;
 use crate::tests::harness::{CycleOutcome, Scenario, TestWorld, WALL, WorldChange, unreachable};
 use crate::tests::synchronous::{leader, recorded};
@@ -199,6 +199,57 @@ fn a_pause_withdraws_a_failback() {
     assert_eq!(cycle_after(scene, 0).1.task, Some(Task::Demote(Demotion::Graceful)));
 }
 
+/// a leads, and clients do not reach it at the floating address, which b has too.
+fn without_address() -> Scenario {
+    let scene = leader(SynchronousMode::Off, &[("b", 1000), ("c", 1000)]).set(|world| {
+        world.settings.floating_address = "10.0.0.9".parse().ok();
+        world.view.members[1].data.floating_address = world.settings.floating_address;
+    });
+    scene.remember(|state| {
+        state.detach.health.fitness = Unfit::FloatingAddress.into();
+        state.detach.health.misses_clients = true;
+    })
+}
+
+/// The times are in seconds.
+#[test]
+fn a_primary_that_clients_do_not_reach_hands_over() {
+    fn after_promotions(world: &mut TestWorld, count: u32) {
+        world.pg.server = ServerStatus::Primary { timeline: Timeline(count + 1), lsn: Lsn(1000) };
+        world.view.history = history(&vec![0; count as usize]);
+    }
+    let table: [(Option<u64>, WorldChange); 9] = [
+        (Some(12), |_| {}),
+        (Some(12), |it| it.view.members[2].data.pending_restart = true),
+        (Some(12), |it| after_promotions(it, 5)),
+        (Some(48), |it| after_promotions(it, 8)),
+        (None, |it| it.settings.pause = true),
+        (None, |it| it.view.members[1].data.unfit = Unfit::FloatingAddress.into()),
+        (None, |it| it.view.members[1].data.floating_address = None),
+        (None, |it| it.pg.replication.senders[0].streaming = false),
+        (None, |it| {
+            let record = r#"{"pending_restart_reason":{"listen_addresses":{"old_value":"a","new_value":"*"}}}"#;
+            it.view.members[0].data = hathi_dcs::MemberData::parse(record);
+        }),
+    ];
+    for (row, (expected, change)) in table.into_iter().enumerate() {
+        assert_eq!(until_request(without_address().set(change)).1, expected, "row {row}");
+    }
+
+    // The address lasts for a while without its router, and that time counts for the successor.
+    let reached = without_address().remember(|it| it.detach.health.misses_clients = false);
+    let (scene, after) = until_request(reached);
+    assert_eq!(after, None);
+    let (scene, came) = cycle_after(scene.remember(|it| it.detach.health.misses_clients = true), 0);
+    assert!(came.did(WriteFailover(TO_B)), "{came:?}");
+    assert_eq!(cycle_after(scene, 0).1.task, Some(Task::Demote(Demotion::Graceful)));
+
+    let repaired =
+        until_request(without_address()).0.remember(|it| it.detach.health = Default::default());
+    let came = cycle_after(repaired, 0).1;
+    assert!(came.fired(Rule::FailbackWithdrawn) && came.task.is_none(), "{came:?}");
+}
+
 /// The times are in seconds.
 #[test]
 fn the_time_grows_with_promotions_and_attempts() {
@@ -221,7 +272,7 @@ fn the_time_grows_with_promotions_and_attempts() {
         settings.failback_after = after;
         let mut state = FailbackState::default();
         (0..attempts).for_each(|_| state.on_request(&"b".into()));
-        let required = state.required_ms(&settings, &history(promotions), wall);
+        let required = state.required_ms(Motive::Priority, &settings, &history(promotions), wall);
         assert_eq!(required.map(|ms| ms / 1000), expected, "{after} {promotions:?} {attempts}");
     }
 }
@@ -242,7 +293,10 @@ fn a_preferred_member_that_always_fails_cannot_make_the_cluster_flap() {
                 if kept == 0 { 0 } else { promotions.len().saturating_sub(kept as usize) };
             let wall = DateTime::from_timestamp(WALL / 1000 + second as i64, 0).unwrap();
             let history = history(&promotions[dropped..]);
-            if FailbackState::default().required_ms(&settings, &history, wall).is_some() {
+            if FailbackState::default()
+                .required_ms(Motive::Priority, &settings, &history, wall)
+                .is_some()
+            {
                 failbacks.push(second);
                 promotions.extend(vec![second; rows]);
             }

@@ -423,6 +423,39 @@ fn the_kernel_removes_an_address_that_is_not_renewed() {
     });
 }
 
+/// A switchover avoids a member without a router. One that goes there all the same is undone, as is the loss of the
+/// primary's router.
+#[test]
+fn a_primary_without_a_router_hands_over() {
+    on_machines(3, |network| async move {
+        let mut test = FloatingTest::start(network, ADDRESS, yaml::timing(SHORT_TTL)).await;
+        let broken = test.replica();
+        let name = test.cluster.nodes[broken].name.clone();
+        test.routers[broken].kill();
+        let is_known = || async {
+            // The time is no valid one, so nothing is requested.
+            let words = format!("switchover --force --candidate {name} --scheduled never");
+            let (_, said) = test.cluster.run_ctl(broken, &words).await;
+            if said.contains("cannot hold the floating address") { Ok(()) } else { Err(said) }
+        };
+        test.wait("the record of the member without a router", is_known).await;
+        let switchover = format!("switchover --force --candidate {name}");
+        let (code, said) = test.cluster.run_ctl(broken, &switchover).await;
+        assert!(code == 1 && said.contains("--yes-i-am-aware"), "{said}");
+
+        test.ctl(&format!("{switchover} --yes-i-am-aware")).await;
+        test.cluster.logged(broken, "clients do not reach me at the floating address").await;
+        let second = test.cluster.another_leader(broken).await;
+        test.settles_on(second).await;
+
+        test.routers[second].kill();
+        let third = test.client_reaches(|node| node != second).await;
+        assert_ne!(third, broken, "{}", test.report());
+        test.settles_on(third).await;
+        test.end().await;
+    });
+}
+
 /// The address stays through a restart of PostgreSQL, and a session lasts through restarts of the router and the agent,
 /// a pause, and a new authority.
 #[test]
