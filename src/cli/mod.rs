@@ -1,5 +1,7 @@
 //! The commands. Each parses its arguments, does one thing, and reports what went wrong.
 
+#[cfg(test)]
+mod advice_test;
 pub mod agent;
 pub mod as_owner;
 pub(crate) mod checks;

@@ -24,6 +24,8 @@ pub enum Part {
 pub enum Command {
     /// Replaces the data of the member that has the problem.
     Reinit,
+    /// Restarts the server of the member that has the problem.
+    Restart,
     /// Promotes the member that has the problem.
     FailoverToThisMember,
     /// Promotes the member of [`best_candidate`].
@@ -39,6 +41,7 @@ impl Command {
     pub fn text(self, names: Option<&str>) -> String {
         let (words, placeholder) = match self {
             Self::Reinit => ("reinit", None),
+            Self::Restart => ("restart", None),
             Self::FailoverToThisMember => ("failover --candidate", Some("MEMBER")),
             Self::FailoverToBestMember => ("failover --candidate", Some("NAME")),
             Self::RemoveMember => ("dcs remove", Some("NAME")),
@@ -122,6 +125,9 @@ pub fn change_commands(text: &str, change: impl Fn(&str) -> Option<String>) -> S
 /// although there is no leader to follow.
 pub const RACE_REFUSED: &str = "following a different leader because";
 
+/// The end of the problem `commit_wait` if the cause holds up every commit, and not only those of some sessions.
+pub const NO_COMMIT_PASSES: &str = "; no commit passes";
+
 /// Rewords a text that quotes a status line, so that it does not speak of a leader where there is none.
 pub fn reword(text: &str) -> String {
     text.replace(RACE_REFUSED, "not running for leader because")
@@ -141,7 +147,7 @@ pub fn complete(problem: &mut Problem, scope: &str, me: &MemberName, view: Optio
     problem.fill_advice(|part| {
         let Part::Run(command) = part else { return None };
         let names = match command {
-            Command::Reinit => own_data.as_str(),
+            Command::Reinit | Command::Restart => own_data.as_str(),
             Command::FailoverToThisMember => me.as_str(),
             Command::FailoverToBestMember => best_candidate(view?)?.as_str(),
             Command::RemoveMember | Command::AcceptSlotLoss => return None,

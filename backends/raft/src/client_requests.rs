@@ -198,7 +198,7 @@ async fn respond(node: &RaftNode, request: ClientRequest) -> ClientResponse {
         }
         ClientRequest::Recover if has_majority(node).await => Ok(ClientResponse::Never(
             "the store has a majority that runs, although it may be slow or refuse this node; see the logs of the other \
-             nodes, and remove a lost member with `hathi ctl dcs remove`"
+             nodes, and remove a lost member with `hathi ctl dcs remove NAME`"
                 .to_owned(),
         )),
         ClientRequest::Recover => recovery::request(node).map(|()| ClientResponse::Accepted),

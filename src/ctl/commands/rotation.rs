@@ -56,7 +56,7 @@ pub async fn run(
     }
     console.print_line(format!("{} has {}.", file.cluster, describe(kind)));
     console.print_line(format!(
-        "Give the passwords in {} to your own programs that use them, and run `hathi init --balancer` again for each PgBouncer.",
+        "Give the passwords in {} to your own programs that use them, and run `hathi init --balancer pgbouncer` again for each PgBouncer.",
         path.display()
     ));
     for witness in witnesses(&view) {

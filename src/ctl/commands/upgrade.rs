@@ -134,7 +134,7 @@ fn check_cluster(view: &ClusterView, held_back: Option<&MemberName>) -> Result<M
         ),
         (
             view.pending_failover().is_some(),
-            "a switchover is pending: wait for it, or run `hathi ctl flush`",
+            "a switchover is pending: wait for it, or run `hathi ctl flush CLUSTER switchover`",
         ),
     ];
     let refusal = refusals.into_iter().find(|(applies, _)| *applies).map(|(_, why)| why);

@@ -144,7 +144,7 @@ fn check_slots(view: &ClusterView) -> Vec<Finding> {
     findings.extend(missing.map(|name| {
         let what = "is a permanent slot, and the leader does not have it";
         let advice =
-            "the leader's log shows why; a lost logical slot waits for `hathi ctl accept-loss`";
+            "the leader's log shows why; a lost logical slot waits for `hathi ctl accept-loss --slot NAME`";
         Finding::warning(Check::Slot, format!("slot {name}"), what, advice)
     }));
     findings

@@ -222,7 +222,14 @@ pub fn vanished_names(view: &ClusterView) -> Vec<&str> {
         !view.members.iter().any(|member| member.name.slot_name() == *slot)
             && !view.is_removed(slot)
     };
-    view.status.retain_slots.iter().map(String::as_str).filter(is_gone).collect()
+    let slots = view.status.retain_slots.iter().map(String::as_str).filter(is_gone);
+    let Some(store) = &view.store else { return slots.collect() };
+    // The embedded store lists every member, so any other slot is that of a former name.
+    let name = |slot| {
+        let mut names = store.servers.iter().map(|server| server.name.as_str());
+        names.find(|name| MemberName::from(*name).slot_name() == slot)
+    };
+    slots.filter_map(name).collect()
 }
 
 /// Returns a sentence for each node that is joining: the embedded store lists it, it has a Pod, or it is `this_node`, and it
@@ -444,6 +451,10 @@ pub(crate) mod tests {
         assert!(vanished_members(&cluster(&[])).is_empty());
         let actual = vanished_members(&cluster(&[("members/p3", None)]));
         assert!(actual.len() == 1 && actual[0].contains("slot p3"), "{actual:?}");
+        for (name, expected) in [("P3", &["P3"][..]), ("renamed", &[])] {
+            let store = ("store", Some(json!({"servers": [{"name": name}]})));
+            assert_eq!(vanished_names(&cluster(&[("members/p3", None), store])), expected);
+        }
     }
 
     #[test]

@@ -141,7 +141,7 @@ impl Cause {
                 format!("follow the advice of the problems of {member}")
             }
             Self::NotExamined => {
-                "ask for a single case with `hathi ctl explain --if-lost`".to_owned()
+                "ask for a single case with `hathi ctl explain --if-lost NAME,...`".to_owned()
             }
         }
     }

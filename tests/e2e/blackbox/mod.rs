@@ -6,6 +6,7 @@
 //! `HATHI_TEST_AGENT=patroni` runs the etcd half against real Patroni 4.1.5. This showed that the scenarios
 //! themselves are fair. (`guard_*` fail there, as they must.)
 
+mod advice;
 mod archive_gap;
 mod asynchronous_commits;
 mod backup_tools;
@@ -23,6 +24,7 @@ mod defaults;
 mod delayed_stop;
 mod delta_copy;
 mod discovery;
+mod evidence;
 mod examples;
 mod failover_slots;
 mod failsafe;

@@ -233,7 +233,7 @@ fn check_survivor<'a>(
     }
     if servers.len() > 1 && voters.failures_survived().is_some() {
         return Err(format!(
-            "the store needs no recovery ({voters}); `hathi ctl dcs remove` removes a member"
+            "the store needs no recovery ({voters}); `hathi ctl dcs remove NAME` removes a member"
         ));
     }
     // This member checks itself, when it is asked to recover.

@@ -6,6 +6,7 @@
 use crate::observer::Observer;
 use crate::observer::hang::wait_for_answer;
 use hathi_dcs::{Deadline, Millis, State, boottime};
+use hathi_model::advice::{Command, Part};
 use hathi_model::observation::ServerStatus;
 use hathi_model::problem::{Problem, ProblemKind};
 use hathi_pgclient::session::{ConnectTarget, LoginObstacle, Session, SqlError};
@@ -101,7 +102,11 @@ impl Evidence {
             Finding::Fault(why) => Problem::with_advice(
                 ProblemKind::Sessions,
                 &format!("PostgreSQL lets no new session in: {why}"),
-                "restart this member with `hathi ctl restart`; if it is the primary, `hathi ctl failover` helps too",
+                [
+                    "run ".into(),
+                    Part::Run(Command::Restart),
+                    "; if this is the primary, `hathi ctl failover` helps too".into(),
+                ],
             ),
             Finding::Refusal(why) => Problem::new(
                 ProblemKind::Sessions,
