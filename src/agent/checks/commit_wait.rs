@@ -6,6 +6,7 @@ use super::{Check, Outcome, Parts, Schedule};
 use hathi_api::Snapshot;
 use hathi_dcs::{Lsn, MemberName, Millis, State, boottime};
 use hathi_ha::StandbyNames;
+use hathi_model::advice::NO_COMMIT_PASSES;
 use hathi_model::observation::{
     ALIAS_PREFIX, Observation, ReplicationStatus, ServerStatus, SynchronousCommit, WalSender,
 };
@@ -98,7 +99,13 @@ impl Waits {
             .map(|commit| awaited_standbys(&replication, lsn, commit))
             .find(|standbys| !standbys.is_empty())?;
         let (seconds, standbys) = (waited_ms / 1000, standbys.join(", and for "));
-        let what = format!("a commit has waited at least {seconds} s for {standbys}");
+        let spare = match StandbyNames::parse(&replication.names) {
+            StandbyNames::List { num, names, .. } => names.len().saturating_sub(num as usize),
+            StandbyNames::Empty | StandbyNames::All | StandbyNames::Placeholder => 0,
+        };
+        let stops_all = awaited_standbys(&replication, lsn, replication.commit).len() > spare;
+        let end = if stops_all { NO_COMMIT_PASSES } else { "" };
+        let what = format!("a commit has waited at least {seconds} s for {standbys}{end}");
         Some(Problem::new(ProblemKind::CommitWait, &what))
     }
 }
@@ -142,10 +149,20 @@ mod tests {
             assert_eq!(waits.update(sample(names, "1", 100), Millis(0)), None);
             assert_eq!(waits.update(sample(names, "1", 150), Millis(4_000)), None);
             let problem = waits.update(sample(names, "1", 200), Millis(6_000)).unwrap();
-            assert_eq!(problem.what, format!("a commit has waited at least 6 s for {expected}"));
+            assert_eq!(
+                problem.what,
+                format!("a commit has waited at least 6 s for {expected}{NO_COMMIT_PASSES}")
+            );
             assert_eq!(waits.update(None, Millis(8_000)), None);
             assert!(waits.0.is_empty());
         }
+    }
+
+    #[test]
+    fn other_commits_pass_while_enough_standbys_confirm() {
+        let mut waits = Waits::default();
+        let found = [0, 6_000].map(|ms| waits.update(sample("ANY 1 (b,c)", "1", 100), Millis(ms)));
+        assert!(found[1].as_ref().unwrap().what.ends_with("has not confirmed it"), "{found:?}");
     }
 
     #[test]

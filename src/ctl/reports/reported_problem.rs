@@ -3,6 +3,7 @@
 use super::cluster_report::{ClusterReport, MemberReport};
 use super::member_status::OTHER_SERVER;
 use hathi_dcs::ClusterView;
+use hathi_model::advice::NO_COMMIT_PASSES;
 use hathi_model::problem::ProblemKind;
 use hathi_rest::status::{ProblemDocument, StatusDocument};
 use std::time::Duration;
@@ -85,8 +86,9 @@ pub fn describe(report: &ClusterReport<'_>) -> ReportedProblems {
                 continue;
             }
         };
-        reported.stops_writes |=
-            status.unfit.to_serve().is_err() && view.leader_name() == Some(&member.name);
+        let is_blocked = status.problems.iter().any(|it| it.what.ends_with(NO_COMMIT_PASSES));
+        reported.stops_writes |= (is_blocked || status.unfit.to_serve().is_err())
+            && view.leader_name() == Some(&member.name);
         let kept = status.kept_data.iter().map(|it| format!("{name}: {it}"));
         reported.kept_data.extend(kept.map(|line| line.replace(char::is_control, " ")));
         for it in &status.problems {
@@ -149,6 +151,17 @@ mod tests {
         let effect = "Effect: this member serves no clients (also reported as replication)";
         let start = format!("p1 has a problem (start): a b\n   {effect}\n   Fix: act");
         assert_eq!(reported.known, [start.as_str(), "p1 has a problem (later): a b\n   Fix: act"]);
+    }
+
+    #[test]
+    fn commits_that_all_wait_are_no_writes() {
+        for (end, expected) in [("", false), (NO_COMMIT_PASSES, true)] {
+            let what = format!("a commit has waited{end}");
+            let problems =
+                vec![ProblemDocument { kind: "commit_wait".into(), what, advice: String::new() }];
+            let status = StatusDocument { problems, ..Default::default() };
+            assert_eq!(describe(&cluster(&[]), vec![Ok(status)]).stops_writes, expected);
+        }
     }
 
     #[test]
