@@ -5,9 +5,11 @@ use super::{Check, Delay, Outcome, Parts, Schedule};
 use hathi_api::Snapshot;
 use hathi_dcs::{State, Unfit, boottime};
 use hathi_model::archive::ArchiveGap;
+use hathi_model::ha_settings::HaSettings;
 use hathi_model::problem::{Problem, ProblemKind};
 use hathi_postgres::LocalPostgres;
 use hathi_postgres::data_dir::disk_space::find_unwritable;
+use hathi_postgres::settings::installation::can_run;
 use std::time::{Duration, Instant};
 
 /// Shortest time in milliseconds between two reads of the disk.
@@ -30,15 +32,27 @@ impl Check for Disk {
         Schedule::After(DISK_INTERVAL_MS)
     }
 
-    async fn run(&mut self, parts: &Parts, _: &Snapshot) -> Outcome {
-        let postgres = parts.postgres.clone();
-        let read = hathi_tasks::spawn_blocking(move || postgres.disk_problems());
+    async fn run(&mut self, parts: &Parts, latest: &Snapshot) -> Outcome {
+        let (postgres, settings) = (parts.postgres.clone(), latest.settings.clone());
+        let read = hathi_tasks::spawn_blocking(move || {
+            let script = script_problem(postgres.settings().pre_promote.as_deref(), &settings);
+            postgres.disk_problems().into_iter().chain(script).collect()
+        });
         Some(read.await.unwrap_or_else(|why| {
             // A check that cannot run must not count as passed.
             let what = format!("the disk cannot be checked: {why}");
             vec![Problem::new(ProblemKind::DiskSpace, &what)]
         }))
     }
+}
+
+/// Returns the problem of a `pre_promote` that cannot be started. It omits the command, which may contain a secret.
+fn script_problem(command: Option<&str>, settings: &HaSettings) -> Option<Problem> {
+    command.filter(|it| !settings.nofailover && !can_run(it))?;
+    let what = "the program of postgresql.pre_promote is missing, or the agent may not run it";
+    // A standby cluster changes its leader without a promotion.
+    let unfit = settings.standby_cluster.is_none().then_some(Unfit::Script);
+    Some(Problem { unfit, ..Problem::new(ProblemKind::CannotLead, what) })
 }
 
 /// An idle standby creates no file, and its promotion does.
@@ -194,6 +208,23 @@ mod tests {
             (status.fitness, status.is_rewinding) = (reason.into(), is_rewinding);
             assert_eq!(fitness_problems(&mut Delay::default(), &latest).len(), count, "{reason}");
         }
+    }
+
+    #[test]
+    fn a_pre_promote_that_cannot_be_started_is_a_problem() {
+        let settings = Snapshot::new("a".into(), "demo", Observation::default()).settings;
+        for (command, expected) in [
+            ("sh -c 'exit 1'", false),
+            ("'/bin/sh' x", false),
+            ("no-such-program", true),
+            ("/no/such/script sh", true),
+            ("/etc/passwd", true),
+            ("/bin", true),
+            ("sh 'x", true),
+        ] {
+            assert_eq!(script_problem(Some(command), &settings).is_some(), expected, "{command}");
+        }
+        assert_eq!(script_problem(None, &settings), None);
     }
 
     #[test]

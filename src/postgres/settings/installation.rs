@@ -50,6 +50,12 @@ pub fn check_binaries(local: &Local, settings: &config::Settings) -> Vec<String>
     needed.into_iter().find_map(missing).into_iter().collect()
 }
 
+/// True if this user may run the program of a script's command line. Blocks on the disk.
+pub fn can_run(command: &str) -> bool {
+    let words = shell_words::split(command).unwrap_or_default();
+    words.first().and_then(|name| find(name.contains('/').then_some(Path::new("")), name)).is_some()
+}
+
 /// Returns the path of a program, if it exists and this user may run it.
 fn find(bin_dir: Option<&Path>, name: &str) -> Option<PathBuf> {
     let runnable = |path: &PathBuf| {

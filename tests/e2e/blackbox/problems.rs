@@ -184,8 +184,10 @@ async fn a_standby_with_a_full_disk_comes_last() {
     disk.fill();
     let forecast = ["explain", "--if-lost", "node1"];
     prints(&cluster, &forecast, "node2 has a disk that is almost full").await;
-    let switchover = ["switchover", "--leader", "node1", "--candidate", "node2"];
-    prints(&cluster, &switchover, "fix that first, or use --force").await;
+    for words in ["switchover --force --candidate node2", "switchover --force"] {
+        let (code, said) = cluster.run_ctl(0, words).await;
+        assert!(code == 1 && said.contains("or give --yes-i-am-aware"), "{words}: {said}");
+    }
 
     cluster.change_file(2, |file| file["watchdog"] = json!({"mode": "off"}));
     prints(&cluster, &forecast, "node3 would lead").await;
@@ -371,6 +373,12 @@ async fn scripts_do_not_end() {
         });
     }
     start(&mut cluster).await;
+    let working = cluster.nodes[1].file()["postgresql"]["pre_promote"].clone();
+    cluster.change_file(1, |file| file["postgresql"]["pre_promote"] = "/no/such/script".into());
+    reports(&cluster, 1, "cannot_lead", "pre_promote is missing").await;
+    prints(&cluster, &["explain", "--if-lost", "node1"], "node2 cannot run its pre_promote").await;
+    cluster.change_file(1, |file| file["postgresql"]["pre_promote"] = working);
+    recovers(&cluster).await;
     let hold = |i, script| fs::write(flag(&cluster, i, script), "").expect("a file");
 
     let held = [(1, "pre_promote"), (0, "on_role_change")];
