@@ -11,19 +11,32 @@ pub const REPOSITORY_METHOD: &str = "repository";
 /// While this file is in the data directory, the standby's recovery reads the archive.
 pub const NEEDS_ARCHIVE_FILE: &str = "pgsql_tmp.hathi.needs_archive";
 
-/// Barman has no command that lists its WAL or tests a write. This does both with Barman's own Python and library, and so
-/// with its credentials. The list has the form of pgBackRest's.
+/// Begins the name of a note about damage. It is an annotation of a backup for pgBackRest, and an empty file for Barman.
+const DAMAGE_PREFIX: &str = "hathi-damaged-";
+
+/// Barman has no command that lists its files or writes one. This does both with Barman's own Python and library, and so
+/// with its credentials. The lists have the form of pgBackRest's.
 const BARMAN_SCRIPT: &str = r#"import boto3, json, sys
-action, endpoint, bucket, path = sys.argv[1:]
-s3, found = boto3.client("s3", endpoint_url=endpoint or None), {}
+action, endpoint, bucket, *paths = sys.argv[1:]
+s3 = boto3.client("s3", endpoint_url=endpoint or None)
+if action == "note":
+    s3.put_object(Bucket=bucket, Key=paths.pop(), Body=b"")
 if action == "write":
-    s3.put_object(Bucket=bucket, Key=path + "probe", Body=bytes(1 << 20))
-    s3.delete_object(Bucket=bucket, Key=path + "probe")
-depth = {"Delimiter": "/"} if action == "names" else {}
-for page in s3.get_paginator("list_objects_v2").paginate(Bucket=bucket, Prefix=path, **depth):
-    found.update((it["Key"], {"time": int(it["LastModified"].timestamp())}) for it in page.get("Contents", []) if not depth)
-    found.update((it["Prefix"].split("/")[-2], {}) for it in page.get("CommonPrefixes", []))
-json.dump(found, sys.stdout)"#;
+    s3.put_object(Bucket=bucket, Key=paths[0] + "probe", Body=bytes(1 << 20))
+    s3.delete_object(Bucket=bucket, Key=paths[0] + "probe")
+for path in paths:
+    found = {}
+    for page in s3.get_paginator("list_objects_v2").paginate(Bucket=bucket, Prefix=path, Delimiter="/"):
+        print(file=sys.stderr)
+        found.update((it["Key"][len(path):], {"time": int(it["LastModified"].timestamp())}) for it in page.get("Contents", []) if action == "files")
+        found.update((it["Prefix"][len(path):-1], {}) for it in page.get("CommonPrefixes", []))
+    print(json.dumps(found))"#;
+
+/// Runs a program of Barman, and shows each answer of the storage as progress.
+const BARMAN_WITH_PROGRESS: &str = r#"import botocore.handlers, runpy, sys
+botocore.handlers.BUILTIN_HANDLERS.append(("after-call", lambda **_: print(file=sys.stderr)))
+del sys.argv[0]
+runpy.run_path(sys.argv[0], run_name="__main__")"#;
 
 /// The program that copies the data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -48,7 +61,8 @@ pub struct Repository {
     region: Option<String>,
 }
 
-/// What a tool is asked to do. Those that need the server log in as libpq's variables say.
+/// What a tool is asked to do. Those that need the server log in as libpq's variables say. A question that takes many
+/// requests shows its progress by empty lines on the standard error.
 #[derive(Clone, Copy, Debug)]
 pub enum ToolAction<'a> {
     /// `archive_command`. It is the same on all members.
@@ -57,18 +71,32 @@ pub enum ToolAction<'a> {
     FetchWal,
     /// Prints the tool's own JSON.
     ListBackups,
+    /// The same for one backup, with its damaged files.
+    DescribeBackup(&'a str),
+    /// The same for all repositories that pgBackRest has for the cluster. Ours has the number 1.
+    ListRepositories,
     /// Prints a JSON object whose keys are the clusters in the repository.
     ListClusters,
-    /// Prints a JSON object with the path and the `time` of each file in the archive with this identifier.
-    ListWal(&'a str),
+    /// Prints for each directory a JSON object with the name and the `time` of each entry. "" is the archive itself.
+    ListWal { archive: &'a str, directories: &'a [String] },
+    /// The same for the directories of these backups.
+    ListFiles(&'a [String]),
     /// Prints a history file.
     ReadHistory { archive: &'a str, name: &'a str },
     /// Writes a segment under its name into the directory, which need not be a data directory.
     CopySegment { archive: &'a str, name: &'a str },
-    /// Writes something under the cluster's name, and deletes all of that name.
-    TestWrite,
+    /// The same as a recovery does it, for a directory with the data of the cluster.
+    FetchSegment(&'a str),
+    /// Stores a note, at least for as long as the backup is kept. [`Repository::damaged_by`] reads its name.
+    NoteDamage { backup: &'a str, subject: &'a str },
+    /// Writes something under the cluster's name, and deletes all of that name in the repositories with these numbers.
+    TestWrite(&'a [u64]),
+    /// Makes all repositories accept the cluster's WAL.
+    Prepare,
     /// Takes a backup, and deletes those that have expired.
     Backup { is_full: bool, retention_days: u64 },
+    /// Takes a full backup for another repository, whose retention is that of pgBackRest's file.
+    BackupTo(u64),
     /// Makes the archive accept the WAL of stopped data with a new system identifier.
     AcceptUpgrade,
     /// `tablespaces`: their names if the tool lists them, and the directory below which they go instead of their own.
@@ -135,6 +163,11 @@ impl Repository {
         Self { cluster: Self::name_of(scope, group), ..self.clone() }
     }
 
+    /// Returns the subject, if this is the name of a note about damage.
+    pub fn damaged_by(name: &str) -> Option<String> {
+        name.strip_prefix(DAMAGE_PREFIX).map(str::to_owned)
+    }
+
     /// Returns the directory; `None` for a bucket.
     pub fn directory(&self) -> Option<&Path> {
         self.bucket.is_none().then(|| Path::new(&self.location))
@@ -171,14 +204,23 @@ impl Repository {
         let read = format!("{quiet} --repo=1 --io-timeout=10");
         let local = format!("{quiet} --pg1-path={data_dir}");
         let online = format!("{local} --pg1-port=$PGPORT --pg1-database=\"$PGDATABASE\"");
+        let list = |parent: String, names: &[String]| {
+            let paths =
+                names.iter().map(|it| format!(" {parent}/{it}").trim_end_matches('/').to_owned());
+            let paths = paths.collect::<String>();
+            format!("for d in{paths}; do {read} --output=json repo-ls $d || exit; echo >&2; done")
+        };
         match action {
             ToolAction::PushWal => format!("{tool} --pg1-path={data_dir} archive-push %p"),
             ToolAction::FetchWal => format!("{tool} --pg1-path={data_dir} archive-get %f \"%p\""),
             ToolAction::ListBackups => format!("{read} --output=json info"),
+            ToolAction::DescribeBackup(name) => format!("{read} --output=json --set={name} info"),
+            ToolAction::ListRepositories => format!("{quiet} --io-timeout=10 --output=json info"),
             ToolAction::ListClusters => format!("{read} --output=json repo-ls backup"),
-            ToolAction::ListWal(archive) => {
-                format!("{read} --output=json --recurse repo-ls archive/{cluster}/{archive}")
+            ToolAction::ListWal { archive, directories } => {
+                list(format!("archive/{cluster}/{archive}"), directories)
             }
+            ToolAction::ListFiles(backups) => list(format!("backup/{cluster}"), backups),
             ToolAction::ReadHistory { archive, name } => {
                 format!("{read} repo-get archive/{cluster}/{archive}/{name}")
             }
@@ -188,16 +230,33 @@ impl Repository {
                  {read} repo-get \"$d/$f\" >{data_dir}/stored && case $f in *.gz) gzip -dc;; *.bz2) bzip2 -dc;; \
                  *.lz4) lz4 -dc;; *.zst) zstd -dc;; *) cat;; esac <{data_dir}/stored >{data_dir}/{name}"
             ),
-            ToolAction::TestWrite => format!(
-                "export PGBACKREST_LOCK_PATH={data_dir}; {local} --io-timeout=10 --no-online stanza-create && \
-                 pgbackrest --stanza={cluster} --log-level-file=off stop && {local} --repo=1 stanza-delete"
+            ToolAction::FetchSegment(name) => {
+                format!("{local} --no-archive-async archive-get {name} {data_dir}/{name}")
+            }
+            ToolAction::NoteDamage { backup, subject } => {
+                format!("{read} --set={backup} --annotation={DAMAGE_PREFIX}{subject}=yes annotate")
+            }
+            // stanza-create writes to all repositories, and stanza-delete to one.
+            ToolAction::TestWrite(numbers) => format!(
+                "export PGBACKREST_LOCK_PATH={data_dir}; {local} --io-timeout=10 --no-online stanza-create; s=$?; \
+                 for n in {}; do pgbackrest --stanza={cluster} --log-level-file=off stop && \
+                 {local} --io-timeout=10 --repo=$n stanza-delete || s=1; done; exit $s",
+                numbers.iter().map(|it| format!("{it} ")).collect::<String>()
+            ),
+            // Status 50: it does not wait for the lock that the asynchronous archiver holds during each attempt.
+            ToolAction::Prepare => format!(
+                "n=0; until {online} stanza-create; do s=$?; test $s = 50 -a $((n += 1)) -lt 30 || exit $s; sleep 1; done"
             ),
             // After a change of the timeline pgBackRest compares checksums by itself, so a failover needs no full backup.
             ToolAction::Backup { is_full, retention_days } => format!(
-                "{online} stanza-create && {online} --repo=1 --start-fast --repo1-bundle --type={} \
+                "{online} --repo=1 --start-fast --repo1-bundle --type={} \
                  --repo1-retention-full-type=time --repo1-retention-full={retention_days} backup",
                 if is_full { "full" } else { "incr" }
             ),
+            // Status 72: only the host of that repository can take its backups.
+            ToolAction::BackupTo(number) => {
+                format!("{online} --repo={number} --start-fast --type=full backup || test $? = 72")
+            }
             ToolAction::AcceptUpgrade => format!("{local} --no-online stanza-upgrade"),
             ToolAction::Restore { backup, tablespaces } => format!(
                 "{local} --repo=1 --set={backup} --target-timeline=current {} restore",
@@ -217,40 +276,51 @@ impl Repository {
         let region = self.region.as_ref().map(|it| format!("AWS_DEFAULT_REGION={it} "));
         let (region, endpoint) =
             (region.unwrap_or_default(), self.endpoint.as_deref().unwrap_or(""));
-        let tool = |program: &str| {
-            let option = if endpoint.is_empty() { "" } else { "--endpoint-url=" };
+        let option = if endpoint.is_empty() { "" } else { "--endpoint-url=" };
+        let place = format!("{option}{endpoint} s3://{bucket}/{} {name}", self.path);
+        let tool = |program: &str| format!("{region}barman-cloud-{program} {place}");
+        let python =
+            format!("{region}$(sed -n '1s/^#!//p' \"$(command -v barman-cloud-backup)\") -I -c");
+        let script = |action: &str, paths: Vec<String>| {
+            let paths = paths.iter().map(|it| format!("{}/{}", self.path, it.replace("//", "/")));
+            let paths = paths.map(|it| format!(" \"{}\"", it.trim_start_matches('/')));
             format!(
-                "{region}barman-cloud-{program} {option}{endpoint} s3://{bucket}/{} {name}",
-                self.path
+                "{python} '{BARMAN_SCRIPT}' {action} '{endpoint}' {bucket}{}",
+                paths.collect::<String>()
             )
         };
-        let script = |action: &str, below: &str| {
-            format!(
-                "{region}$(sed -n '1s/^#!//p' \"$(command -v barman-cloud-backup)\") -I -c '{BARMAN_SCRIPT}' \
-                 {action} '{endpoint}' {bucket} \"{}\"",
-                format!("{}/{below}", self.path).trim_start_matches('/')
-            )
+        let list = |parent: &str, names: &[String]| {
+            script("files", names.iter().map(|it| format!("{name}/{parent}/{it}/")).collect())
         };
         match action {
             ToolAction::PushWal => tool("wal-archive --gzip") + " %p",
             ToolAction::FetchWal => tool("wal-restore") + " %f \"%p\"",
-            ToolAction::ListBackups => tool("backup-list --format=json"),
-            ToolAction::ListClusters => script("names", ""),
-            ToolAction::ListWal(_) => script("files", &format!("{name}/wals/")),
+            ToolAction::ListBackups | ToolAction::DescribeBackup(_) => format!(
+                "{python} '{BARMAN_WITH_PROGRESS}' \"$(command -v barman-cloud-backup-list)\" --format=json {place}"
+            ),
+            ToolAction::ListRepositories => "echo []".to_owned(),
+            ToolAction::ListClusters => script("names", vec![String::new()]),
+            ToolAction::ListWal { directories, .. } => list("wals", directories),
+            ToolAction::ListFiles(backups) => list("base", backups),
             ToolAction::ReadHistory { name, .. } => {
                 format!("{} {name} /dev/stdout", tool("wal-restore"))
             }
-            ToolAction::CopySegment { name, .. } => {
+            ToolAction::CopySegment { name, .. } | ToolAction::FetchSegment(name) => {
                 format!("{} {name} {data_dir}/{name}", tool("wal-restore"))
             }
-            ToolAction::TestWrite => script("write", &format!("{name}/")),
+            ToolAction::NoteDamage { subject, .. } => {
+                script("note", vec![format!("{name}/wals/{DAMAGE_PREFIX}{subject}")])
+            }
+            ToolAction::TestWrite(_) => script("write", vec![format!("{name}/")]),
             // Each backup is a full one. Older releases list their times in the session's zone, and do not name it.
             ToolAction::Backup { retention_days, .. } => format!(
                 "PGTZ=UTC {} --dbname=\"$PGDATABASE\" && {} --retention-policy='RECOVERY WINDOW OF {retention_days} DAYS'",
                 tool("backup --gzip --immediate-checkpoint"),
                 tool("backup-delete")
             ),
-            ToolAction::AcceptUpgrade => "true".to_owned(),
+            ToolAction::Prepare | ToolAction::BackupTo(_) | ToolAction::AcceptUpgrade => {
+                "true".to_owned()
+            }
             ToolAction::Restore { backup, tablespaces } => {
                 let (names, to) = tablespaces.unwrap_or((&[], Path::new("")));
                 let moved = names.iter().enumerate().map(|(n, name)| {

@@ -21,7 +21,7 @@ use crate::problem::{Problem, ProblemKind};
 use crate::restore::Restore;
 use crate::upgrade::Upgrade;
 use chrono::{DateTime, Utc};
-use hathi_dcs::{ClusterView, MemberName, State};
+use hathi_dcs::{ClusterView, MemberName, State, Unfit};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
@@ -250,6 +250,11 @@ impl Backups {
         self.last_good.as_ref().is_some_and(|good| good.data == data_identity(view))
     }
 
+    /// Returns the name in the repository of the last good backup, if the record still has it.
+    pub fn last_good_name(&self) -> Option<&String> {
+        self.results.iter().find(|it| it.failure.is_none())?.backup.as_ref()
+    }
+
     /// True if the next backup must not build on the earlier ones.
     pub fn needs_full(&self, view: &ClusterView) -> bool {
         let is_in_doubt = self.verification.as_ref().is_some_and(|it| {
@@ -396,11 +401,11 @@ pub fn obstacle(view: &ClusterView, is_requested: bool) -> Option<&'static str> 
 /// What a member is, as far as a backup is concerned.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BackupSource {
-    /// The leader, with a server that runs. `has_standbys`: another member streams.
+    /// The leader, with a server that runs. `has_standbys`: another member without a damaged page streams.
     Leader {
         has_standbys: bool,
     },
-    /// A standby that streams on the leader's timeline, and is not far behind.
+    /// A standby that streams on the leader's timeline, is not far behind, and has no damaged page.
     Standby,
     Unfit,
 }
@@ -409,8 +414,8 @@ impl BackupSource {
     /// Judges this member's server.
     pub fn of(view: &ClusterView, me: &MemberName, postgres: &Observation) -> Self {
         let leads = view.leader_name() == Some(me);
-        let mut others = view.members.iter().filter(|member| member.name != *me);
-        let has_standbys = others.any(|member| member.data.is_streaming());
+        let intact = view.members.iter().filter(|it| !it.data.unfit.has(Unfit::DamagedPage));
+        let has_standbys = intact.clone().any(|it| it.name != *me && it.data.is_streaming());
         let timeline = view.leader_member().and_then(|leader| leader.data.timeline);
         // The leader writes lost records back only while the key is absent, so no claim may create it first.
         let awaits_key = !view.has_operation_key()
@@ -429,6 +434,7 @@ impl BackupSource {
                 if !leads
                     && standby.streaming
                     && !standby.replay_paused
+                    && intact.clone().any(|it| it.name == *me)
                     && Some(standby.timeline) == timeline
                     && standby.replayed.is_some_and(|replayed| {
                         view.status.optime.0.saturating_sub(replayed.0) <= MAX_LAG_BYTES
@@ -568,7 +574,11 @@ impl BackupSituation {
     /// Returns the pause after the failures so far. An operator who asks has repaired something, and does not wait.
     fn retry_pause_ms(&self) -> u64 {
         let (first, longest) = RETRY_PAUSE_MS;
-        match self.record.failures().take(MAX_RESULTS).count() {
+        // A storage that damages or loses each backup must not be filled with new ones.
+        let is_repair = |reason| matches!(reason, BackupReason::First | BackupReason::ArchiveGap);
+        let results = self.record.results.iter().filter(|_| self.outdated.is_some_and(is_repair));
+        let repairs = results.take_while(|it| is_repair(it.run.reason)).skip(2).count();
+        match self.record.failures().count().max(repairs).min(MAX_RESULTS) {
             failures if failures == 0 || self.record.requested.is_some() => 0,
             // A cancelled backup counts as failed, and must not begin again at once.
             _ if self.record.is_cancelled => longest,

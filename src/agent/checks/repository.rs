@@ -28,8 +28,8 @@ const STREAMING_GRACE_PERIOD_MS: u64 = 5_000;
 /// Lists the repository on the primary. What it lacks makes a backup due.
 #[derive(Default)]
 pub(super) struct Inspection {
-    /// The repository and the start of the last good backup. A change of either makes the listing due.
-    subject: Option<(Repository, Option<DateTime<Utc>>)>,
+    /// The repository, and the start of the last good backup and of the last verification. A change makes the listing due.
+    subject: Option<(Repository, [Option<DateTime<Utc>>; 2])>,
     due_at: Millis,
     problem: Option<Problem>,
 }
@@ -51,7 +51,8 @@ impl Check for Inspection {
         let (view, repository) =
             (snapshot.last_view.as_ref()?, parts.postgres.settings().repository.clone()?);
         let record = Backups::of(view);
-        let subject = Some((repository.clone(), record.last_good.as_ref().map(|it| it.started)));
+        let runs = [record.last_good.as_ref(), record.verification.as_ref().map(|it| &it.run)];
+        let subject = Some((repository.clone(), runs.map(|it| Some(it?.started))));
         if let ArchiveProgress::Before(archived) = snapshot.postgres.storage.archive
             && let ServerStatus::Primary { timeline, .. } = snapshot.postgres.server
             && view.leader_member().is_some_and(|leader| leader.data.timeline == Some(timeline))
@@ -77,16 +78,19 @@ async fn inspect(
 ) -> Result<(), BackupError> {
     let major = repository::major_of(&parts.postgres.settings()).await?;
     let wanted = Wanted::present(view, major);
-    let ranges = repository::find_ranges(repository, &wanted).await?;
+    let ranges = repository::survey(repository, &wanted).await?.ranges;
     let first = ranges.iter().find(|it| ranges.last().is_some_and(|last| it.end == last.end));
     let restorable = first.zip(ranges.last()).map(|(first, last)| (first.backup.ended, last.until));
     parts.publisher.change_archive(|it| it.restorable = restorable);
     let by = Deadline::in_ms(WRITE_LIMIT_MS);
     // The record must not promise what the repository no longer has.
-    let Backups { last_good, verification, .. } = Backups::of(view);
-    let lost = last_good.filter(|_| ranges.is_empty());
-    let is_listed = |name: Option<&String>| ranges.iter().any(|it| Some(&it.backup.name) == name);
-    let void = verification.filter(|it| it.verified.is_some() && !is_listed(it.backup.as_ref()));
+    let record = Backups::of(view);
+    let is_listed = |name: &String| ranges.iter().any(|it| it.backup.name == *name);
+    let is_there = record.last_good_name().map_or(!ranges.is_empty(), is_listed);
+    let lost = record.last_good.filter(|_| !is_there);
+    let void = record
+        .verification
+        .filter(|it| it.verified.is_some() && !it.backup.as_ref().is_some_and(is_listed));
     if lost.is_some() || void.is_some() {
         Operations::update(&*parts.dcs, by, |all, _| {
             all.backups.last_good.take_if(|it| Some(&*it) == lost.as_ref());
@@ -102,7 +106,7 @@ async fn inspect(
         )
         .into());
     };
-    if last.ends_at_gap(Some(archived)) && ArchiveGap::open(view).is_none() {
+    if lost.is_none() && last.ends_at_gap(Some(archived)) && ArchiveGap::open(view).is_none() {
         let gap =
             ArchiveGap { found_at: Utc::now(), first: last.next.clone(), last: last.next.clone() };
         gap.record(&*parts.dcs, by).await?;

@@ -384,12 +384,12 @@ impl Work {
         let (settings, verify) = (&*self.settings, &self.section.verify);
         let mut wanted = Wanted::present(&self.view, repository::major_of(settings).await?);
         // If the latest backup is unusable, the verification must fail, and not take an older one.
-        let results = Backups::of(&self.view).results;
-        wanted.backup =
-            results.into_iter().find(|it| it.failure.is_none()).and_then(|it| it.backup);
+        wanted.backup = Backups::of(&self.view).last_good_name().cloned();
         let range = repository::find_range(repository, &wanted).await?;
-        if range.ends_at_gap(self.view.status.archived) {
-            return Err(format!("the archive lacks {}", range.next).into());
+        if let Some(damage) = range.backup.describe_damage() {
+            return Err(damage.into());
+        } else if range.ends_at_gap(self.view.status.archived) {
+            return Err(format!("the archive {}", range.describe_gap()).into());
         }
         let has_replayed = |it: &Arc<Snapshot>| match &it.postgres.server {
             ServerStatus::Standby(standby) => standby.replayed >= Some(range.end),

@@ -18,7 +18,7 @@ use futures::future::try_join_all;
 use hathi_dcs::ClusterView;
 use hathi_model::backup::{self, BackupResult, BackupRun, Backups, CLAIM_EXPIRY_MS};
 use hathi_model::operation::{Operations, UpdateError};
-use hathi_postgres::repository::{self, BackupError, Wanted, format_time};
+use hathi_postgres::repository::{self, BackupError, Survey, Wanted, format_time};
 use serde_json::{Value, json};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -202,13 +202,24 @@ async fn list(
     let Some((repository, major, _)) = context.load_repository(cluster).await? else {
         return Ok(Outcome::Done);
     };
-    let ranges = repository::find_ranges(&repository, &Wanted::present(view, major)).await?;
+    let Survey { ranges, damaged, unlisted } =
+        repository::survey(&repository, &Wanted::present(view, major)).await?;
+    if let Some(damage) = damaged.last().and_then(|it| it.describe_damage()) {
+        console
+            .print_line(format!("{damage}; damaged backups that are left out: {}", damaged.len()));
+    }
+    if unlisted > 0 {
+        console.print_line(format!(
+            "the files in {unlisted} older directories of WAL are checked only by a restore"
+        ));
+    }
     let (location, mut restorable) = (&repository.location, Vec::new());
     for joined in ranges.chunk_by(|a, b| a.end == b.end) {
         let Some((first, last)) = joined.first().zip(joined.last()) else { continue };
         let (from, missing) =
             (first.backup.ended, last.ends_at_gap(view.status.archived).then_some(&last.next));
-        let gap = missing.map(|name| format!(", and then lacks {name}")).unwrap_or_default();
+        let gap =
+            missing.map(|_| format!(", and then {}", last.describe_gap())).unwrap_or_default();
         console.print_line(format!(
             "{location} can restore {} to {}{gap}",
             format_time(from),

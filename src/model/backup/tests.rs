@@ -12,7 +12,7 @@ fn hour(n: i64) -> DateTime<Utc> {
     DateTime::from_timestamp(n * 3_600, 0).unwrap()
 }
 
-/// A cluster that `a` leads, and in which `b` streams.
+/// A cluster that `a` leads, and in which `b` and `c` stream. `c` has a damaged page.
 fn view(config: &Value, operation: &Value) -> ClusterView {
     let mut builder = ViewBuilder::default();
     builder
@@ -21,6 +21,11 @@ fn view(config: &Value, operation: &Value) -> ClusterView {
         .put("status", r#"{"optime":1000000000}"#, Version(1))
         .put("members/a", r#"{"timeline":1}"#, Version(1))
         .put("members/b", r#"{"replication_state":"streaming"}"#, Version(1))
+        .put(
+            "members/c",
+            r#"{"replication_state":"streaming","unfit":["damaged_page"]}"#,
+            Version(1),
+        )
         .put("config", &config.to_string(), Version(1))
         .put("operation", &operation.to_string(), Version(1));
     builder.build()
@@ -155,6 +160,11 @@ fn the_members_take_a_due_backup_in_their_turns() {
         running.record.begin(member.into(), Request, hour(0), &plain_view());
         running
     };
+    let after_repairs = |count: usize, outdated| {
+        let mut situation = situation(&vec![("a", true); count], Some(outdated));
+        situation.record.results.iter_mut().for_each(|it| it.run.reason = First);
+        situation
+    };
     let (own_claim, other_claim) = (running_on("a"), running_on("b"));
     for (situation, source, from_standby, expected) in [
         (&idle, LEADER, false, None),
@@ -173,6 +183,10 @@ fn the_members_take_a_due_backup_in_their_turns() {
         (&failed_twice, LEADER, false, Some((60, Begin(Retry)))),
         (&failed_often, LEADER, false, Some((3_600, Begin(Retry)))),
         (&requested, LEADER, false, Some((0, Begin(Request)))),
+        (&after_repairs(2, First), LEADER, false, Some((0, Begin(First)))),
+        (&after_repairs(4, ArchiveGap), LEADER, false, Some((60, Begin(ArchiveGap)))),
+        (&after_repairs(10, First), LEADER, false, Some((3_600, Begin(First)))),
+        (&after_repairs(10, Schedule), LEADER, false, Some((0, Begin(Schedule)))),
         (&own_claim, Unfit, false, Some((0, EndClaim))),
         (&other_claim, LEADER, false, Some((60, EndClaim))),
     ] {
@@ -195,6 +209,7 @@ fn only_a_healthy_server_is_a_source() {
         (json!({}), "b", StandbyStatus { replay_paused: true, ..good.clone() }, Unfit),
         (json!({}), "b", StandbyStatus { timeline: Timeline(2), ..good.clone() }, Unfit),
         (json!({}), "b", StandbyStatus { replayed: Some(Lsn(1)), ..good.clone() }, Unfit),
+        (json!({}), "c", good.clone(), Unfit),
         (json!({}), "a", good.clone(), Unfit),
         (standby_cluster, "a", good.clone(), LEADER),
     ] {

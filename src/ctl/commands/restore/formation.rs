@@ -126,7 +126,7 @@ async fn plan<'a>(
         sources.push((repository.of_group(name, *group), wanted));
     }
     let found = repository::find_restore_point(&sources, &settings).await?;
-    let SharedPoint { point, ranges } = SharedPoint::require(found, request.target.time)?;
+    let SharedPoint { point, ranges, .. } = SharedPoint::require(found, request.target.time)?;
     let (all, time) = (groups.views.iter().filter_map(|it| it.0), format_time(point.0));
     let (id, mut requests) = (Utc::now().to_rfc3339(), Vec::new());
     for (group, range) in all.clone().zip(ranges) {

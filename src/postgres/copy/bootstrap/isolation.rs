@@ -72,6 +72,28 @@ pub(crate) async fn isolate(
         .map_err(|why: SqlError| PgError::failed("disabling the subscriptions and the jobs", why))
 }
 
+/// Removes from a copy what would make the checks of intact data fail: time limits and other restrictions of roles and
+/// databases, event triggers, and a version of amcheck that an upgrade has left.
+pub(crate) async fn prepare_checks(
+    settings: &PostgresSettings,
+    session: &Session,
+) -> Result<(), SqlError> {
+    let limits = "UPDATE pg_db_role_setting SET setconfig = (SELECT array_agg(it) FROM unnest(setconfig) AS it \
+                  WHERE it !~ '^([a-z_]+_timeout|default_transaction_[a-z_]+|event_triggers|role|temp_file_limit)=')";
+    query(session, limits).await?;
+    for database in query(session, DATABASES).await? {
+        let (session, _) = recovery_state(settings, &database).await?;
+        query(&session, "UPDATE pg_event_trigger SET evtenabled = 'D'").await?;
+        if !query(&session, "SELECT 1 FROM pg_extension WHERE extname = 'amcheck'")
+            .await?
+            .is_empty()
+        {
+            query(&session, "ALTER EXTENSION amcheck UPDATE").await?;
+        }
+    }
+    Ok(())
+}
+
 /// Returns the databases of a recovered server that have the extension Citus.
 pub(crate) async fn list_citus_databases(
     settings: &PostgresSettings,

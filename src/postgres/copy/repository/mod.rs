@@ -1,36 +1,46 @@
 //! The work on a repository of backups. `hathi_config::Repository` has the commands; the tool copies all data.
 //!
 //! ```text
-//!  catalog: backups + WAL ──► Range ──► a new standby, a restore of the cluster
-//!                               └─► recovery, by a private server ──► a verification, `init --from-backup`
+//!  catalog + archive ──► Range ──► a new standby, a restore of the cluster
+//!     ▲                    └─► recovery, by a private server ──► a verification, `init --from-backup`
+//!     └───────────────────────────── notes about damage ◄────────────┘
 //! ```
 //! Nothing here has state, or needs an agent. A future that is dropped ends its processes.
 
+mod archive;
 mod catalog;
+mod damage;
+mod ranges;
 mod recovery;
 mod restore_points;
 pub mod verification;
 
-pub use catalog::{Range, Wanted, find_range, find_ranges, format_time, list_clusters};
+pub use catalog::list_clusters;
+pub use ranges::{Range, Survey, Wanted, find_range, format_time, survey};
 pub use recovery::{Recovered, restore_for_bootstrap};
 pub use restore_points::{SharedPoint, find_restore_point};
 
-use catalog::Catalog;
+use catalog::{Backup, Catalog, ask_json, items, list_destinations};
 use chrono::{TimeDelta, Utc};
 use hathi_config::{BackupTool, Repository, ToolAction, default_retention_days};
-use hathi_dcs::Deadline;
 use hathi_disk::on_disk;
 use hathi_postgres_data_dir::{disk_space, old_data};
-use hathi_postgres_programs::subprocess::{SubprocessOptions, tethered_command};
+use hathi_postgres_programs::subprocess::{LastProgress, SubprocessOptions, tethered_command};
 use hathi_postgres_settings::{PostgresSettings, preflight};
 use std::path::Path;
+use std::time::Duration;
 use tokio::process::Command;
 
 const OPERATION: &str = "the backup tool";
-/// Time limit in milliseconds for a question to the repository.
-const READ_LIMIT_MS: u64 = 45_000;
+const FAILED: &str = "the backup tool has failed";
+/// The time for which a question to the repository may show no progress.
+const READ_LIMIT: Duration = Duration::from_secs(45);
+/// For work whose time the caller limits.
+const NO_LIMIT: Duration = Duration::ZERO;
 /// The age of the last full backup from which the next backup is a full one. It is less than a week, so that the day stays.
 const FULL_INTERVAL: TimeDelta = TimeDelta::hours(6 * 24 + 12);
+/// The same for a further repository. It is more than a week, so that the operator's own weekly backups suffice.
+const FURTHER_INTERVAL: TimeDelta = TimeDelta::hours(7 * 24 + 12);
 /// Characters of a program's output that an error keeps.
 const MAX_OUTPUT_CHARS: usize = 300;
 
@@ -76,11 +86,13 @@ fn shell(line: &str) -> Result<Command, BackupError> {
     Ok(tethered_command(OPERATION, &format!("/bin/sh -c {}", shell_words::quote(&line)))?)
 }
 
-/// Runs a command of [`shell`]. `failure` begins the error. Without a deadline the caller limits the time.
-async fn run(command: Command, failure: &str, by: Option<Deadline>) -> Result<(), BackupError> {
-    let options = SubprocessOptions { by, ..SubprocessOptions::new(OPERATION).quiet().tethered() };
+/// Runs a command of [`shell`], until it has printed nothing for `idle_limit`. `failure` begins the error.
+async fn run(command: Command, failure: &str, idle_limit: Duration) -> Result<(), BackupError> {
+    let progress = LastProgress::now();
+    let options =
+        SubprocessOptions::new(OPERATION).quiet().tethered().idle_limit(&progress, idle_limit);
     let ended = options.run(command).await.map_err(|why| format!("{failure}: {why}"))?;
-    for line in ended.stdout.lines() {
+    for line in ended.stdout.lines().filter(|it| !it.is_empty()) {
         tracing::info!("backup: {line}");
     }
     match ended.status.code() {
@@ -128,7 +140,9 @@ pub async fn check(
             .await?;
     let mut probe = repository.clone();
     probe.cluster = scratch.path().file_name().unwrap_or_default().to_string_lossy().into_owned();
-    let mut line = probe.command(ToolAction::TestWrite, scratch.path(), Some(major));
+    let numbers =
+        Vec::from_iter(list_destinations(&probe, major).await?.iter().map(|it| it.number));
+    let mut line = probe.command(ToolAction::TestWrite(&numbers), scratch.path(), Some(major));
     if repository.tool == BackupTool::PgBackRest {
         // It writes nothing without a control file. That also shows whether it knows this version of PostgreSQL.
         let (initdb, directory) = (quote(&settings.binary("initdb")), quote(scratch.path()));
@@ -137,17 +151,21 @@ pub async fn check(
         );
     }
     let failure = format!("the backup tool cannot write to {location}");
-    let written = run(shell(&line)?, &failure, Some(Deadline::in_ms(READ_LIMIT_MS))).await;
+    let written = run(shell(&line)?, &failure, READ_LIMIT).await;
     on_disk(move || scratch.close()).await?;
-    let oldest = catalog.backups.first().map_or(0, |it| (Utc::now() - it.ended).num_days() + 1);
-    written.map(|()| oldest.max(0).unsigned_abs().max(default_retention_days()))
+    written.map(|()| days_to_keep(catalog.backups.first()).max(default_retention_days()))
+}
+
+/// Returns a retention with which this backup does not expire now.
+fn days_to_keep(backup: Option<&Backup>) -> u64 {
+    backup.map_or(0, |it| (Utc::now() - it.ended).num_days() + 1).max(0).unsigned_abs()
 }
 
 /// Takes a backup of the running primary, and returns its name when the repository lists it with its WAL. `variable` is
 /// set for the tool's processes.
 ///
 /// # Errors
-/// There is no such backup.
+/// There is no such backup, or it has a damaged page.
 pub async fn take_backup(
     repository: &Repository,
     settings: &PostgresSettings,
@@ -161,8 +179,54 @@ pub async fn take_backup(
     before
         .check_owner(repository, |id| system_id.as_ref().is_some_and(|own| own.as_str() == id))?;
     let last_full = before.backups.iter().rfind(|it| it.is_full);
-    let is_full = needs_full || last_full.is_none_or(|it| Utc::now() - it.ended > FULL_INTERVAL);
-    let action = ToolAction::Backup { is_full, retention_days };
+    // While a page is damaged each backup fails and is repeated, so full ones would fill the repository.
+    let is_full =
+        before.backups.last().is_some_and(|it| it.is_broken || needs_full && !it.is_marked)
+            || last_full.is_none_or(|it| Utc::now() - it.ended > FULL_INTERVAL);
+    // The tool counts damaged backups too, and would let the last intact one expire.
+    let intact = before.backups.iter().rfind(|it| it.describe_damage().is_none());
+    let retention_days = retention_days.max(days_to_keep(intact));
+    let destinations = list_destinations(repository, major).await?;
+    let perform = |action| command_with_login(repository, action, settings, major, variable);
+    // This needs the lock that the asynchronous archiver of a busy server holds most of the time.
+    if destinations.iter().any(|it| it.lacks_stanza) {
+        run(perform(ToolAction::Prepare)?, FAILED, NO_LIMIT).await?;
+    }
+    run(perform(ToolAction::Backup { is_full, retention_days })?, FAILED, NO_LIMIT).await?;
+    let mut after = Catalog::read(repository, major).await?.backups;
+    after.retain(|new| before.backups.iter().all(|old| old.name != new.name));
+    let new =
+        after.pop().ok_or("the backup tool has ended, and the repository has no new backup")?;
+    if let Some(damage) = new.describe_damage() {
+        let details = ask_json(repository, ToolAction::DescribeBackup(&new.name), major).await;
+        let files = &details.unwrap_or_default()[0]["backup"][0]["error-list"];
+        let files = Vec::from_iter(items(files).iter().filter_map(|it| it.as_str())).join(", ");
+        let what = format!(
+            "{damage}, whose checksum is wrong on this server; switch over, or repair the file"
+        );
+        return Err(BackupError::with_output(what, &files));
+    }
+    let (backup, timeline) = (Some(new.name), Some(new.timeline));
+    let wanted = Wanted { major, backup, timeline, ..Wanted::default() };
+    let name = find_range(repository, &wanted).await?.backup.name;
+    // Without a backup the WAL in a further repository is of no use, and never expires.
+    for further in destinations.iter().filter(|it| it.number != 1) {
+        if further.last_backup.is_none_or(|it| Utc::now() - it > FURTHER_INTERVAL) {
+            let failure = format!("{FAILED} for its repo{}", further.number);
+            run(perform(ToolAction::BackupTo(further.number))?, &failure, NO_LIMIT).await?;
+        }
+    }
+    Ok(name)
+}
+
+/// Returns the command for an action that needs the running server.
+fn command_with_login(
+    repository: &Repository,
+    action: ToolAction<'_>,
+    settings: &PostgresSettings,
+    major: u32,
+    variable: (&str, &str),
+) -> Result<Command, BackupError> {
     let mut command = shell(&repository.command(action, &settings.data_dir, Some(major)))?;
     let target = settings.local_target(0);
     let mut login = Vec::from_iter(target.login.options);
@@ -173,14 +237,7 @@ pub async fn take_backup(
     );
     command.env("PGHOST", target.host).env("PGPORT", target.port.to_string());
     command.env("PGDATABASE", target.dbname).env("PGOPTIONS", target.options).envs([variable]);
-    run(command, "the backup tool has failed", None).await?;
-    let mut after = Catalog::read(repository, major).await?.backups;
-    after.retain(|new| before.backups.iter().all(|old| old.name != new.name));
-    let new =
-        after.pop().ok_or("the backup tool has ended, and the repository has no new backup")?;
-    let (backup, timeline) = (Some(new.name), Some(new.timeline));
-    let wanted = Wanted { major, backup, timeline, ..Wanted::default() };
-    Ok(find_range(repository, &wanted).await?.backup.name)
+    Ok(command)
 }
 
 /// Returns a command line without a shell's syntax, which restores the backup of this range to its own places.

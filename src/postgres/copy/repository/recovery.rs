@@ -1,6 +1,6 @@
 //! Recovers a restored backup with a private server, which needs no agent and none of the original's files.
 
-use super::{BackupError, Range, quote, run, shell};
+use super::{BackupError, NO_LIMIT, Range, quote, run, shell};
 use crate::bootstrap::restore::{prepare_recovery_access, prepare_restored, recovery_state};
 use crate::bootstrap::{isolation, recovery_log, restore_check};
 use chrono::{DateTime, Utc};
@@ -35,6 +35,22 @@ const INHERITED: [&str; 8] = [
     "track_commit_timestamp",
     "wal_level",
 ];
+
+const UNREADABLE: &str = "cannot be fetched or is damaged";
+
+impl BackupError {
+    /// True if a recovery has failed because its WAL has ended too early.
+    pub(super) fn is_of_unreadable_wal(&self) -> bool {
+        let signs = [
+            UNREADABLE,
+            "WAL ends before",
+            "has wrong size",
+            "could not locate required checkpoint",
+        ];
+        let line = self.clone().into_line();
+        signs.iter().any(|it| line.contains(it))
+    }
+}
 
 /// One recovery.
 pub(super) struct Recovery<'a> {
@@ -102,7 +118,8 @@ impl Recovery<'_> {
             let options = on_disk(prepare).await?;
             if options == tried {
                 let time = self.target.as_ref().filter(|it| it.0.ends_with("_time"));
-                let advice = time.map_or("", |_| ", which needs a commit after --time,");
+                let advice =
+                    time.map_or("", |_| ", which needs intact WAL up to a commit after --time,");
                 return Err(self.explain(format!("the recovery{advice} has failed")).await);
             }
             let mut server = self.start(&options)?;
@@ -157,9 +174,7 @@ impl Recovery<'_> {
         {
             return Ok(());
         }
-        let what = format!(
-            "the WAL at {end} cannot be fetched or is damaged, and the archive goes on to {expected}"
-        );
+        let what = format!("the WAL at {end} {UNREADABLE}, and the archive goes on to {expected}");
         Err(self.explain(what).await)
     }
 
@@ -198,7 +213,8 @@ pub async fn restore_for_bootstrap(
     let data_dir = &settings.data_dir;
     let restore = super::restore_command_line(repository, range, data_dir);
     let line = format!("{restore} && sync -f {}", quote(data_dir));
-    run(shell(&line)?, &format!("the restore of {} has failed", range.backup.name), None).await?;
+    run(shell(&line)?, &format!("the restore of {} has failed", range.backup.name), NO_LIMIT)
+        .await?;
     // The new timeline waits in pg_wal for the archive of the new cluster.
     let mode = if settings.repository.is_some() { "on" } else { "off" };
     let fetch = repository.command(ToolAction::FetchWal, data_dir, None);

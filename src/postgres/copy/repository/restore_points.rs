@@ -1,22 +1,23 @@
 //! Finds a restore point that all groups of a Citus formation can reach.
 //!
 //! The points are read from the archived WAL itself. So they need no list, which would be lost with the store, and a point
-//! that a failover or a gap has taken from one group is not chosen.
+//! that a failover or a gap has taken from one group is not chosen. A segment may have been stored, or copied, long after
+//! it was written. So that time is only an upper bound, and the names of the points tell the real one.
 
-use super::catalog::{describe_unreadable, read_archive};
-use super::{BackupError, READ_LIMIT_MS, Range, Wanted, format_time, quote, run, shell};
-use chrono::{DateTime, TimeDelta, Utc};
-use hathi_config::{Repository, ToolAction};
-use hathi_dcs::{Deadline, Lsn};
+use super::archive::Archive;
+use super::{BackupError, READ_LIMIT, Range, Wanted, format_time, quote, run, shell};
+use chrono::{DateTime, NaiveDateTime, TimeDelta, Utc};
+use hathi_config::Repository;
+use hathi_dcs::Lsn;
 use hathi_disk::on_disk;
 use hathi_model::restore::RestorePoint;
 use hathi_postgres_settings::PostgresSettings;
 use std::collections::BTreeMap;
 
-/// Seconds by which the clock of the storage may differ from that of the coordinator.
-const CLOCK_SKEW_SECONDS: i64 = 30;
-/// Seconds of WAL that are fetched in search of a point.
-const SEARCH_SECONDS: i64 = 3_600;
+/// The most by which the clocks of the storage and of a worker may differ from that of the coordinator.
+const CLOCK_SKEW: TimeDelta = TimeDelta::seconds(30);
+/// The WAL that is fetched in search of a point.
+const SEARCH_TIME: TimeDelta = TimeDelta::hours(1);
 /// A point that is further before the wanted time has to be named by the operator.
 const LONGEST_DISTANCE: TimeDelta = TimeDelta::minutes(5);
 
@@ -25,81 +26,140 @@ pub struct SharedPoint {
     pub point: RestorePoint,
     /// The range that leads there, for each group in the order of the request. `None`: it was no part of the formation.
     pub ranges: Vec<Option<Range>>,
+    /// The last time of the archives, if no time was wanted.
+    last_time: DateTime<Utc>,
 }
 
-/// The points of one segment, as [`RestorePoint::parse`] returns them.
-type Points = Vec<(RestorePoint, Option<usize>)>;
+/// What one segment contains.
+#[derive(Clone, Default)]
+struct Content {
+    /// As [`RestorePoint::parse`] returns them.
+    points: Vec<(RestorePoint, Option<usize>)>,
+    last_commit: Option<DateTime<Utc>>,
+}
 
 /// The WAL that the backups of one group can replay.
 struct GroupArchive<'a> {
-    repository: &'a Repository,
+    /// `None`: it has no backup.
+    archive: Option<Archive<'a>>,
     settings: &'a PostgresSettings,
     ranges: Vec<Range>,
-    /// By their start: the name, and the Unix time of the storage.
-    segments: BTreeMap<Lsn, (String, i64)>,
-    /// The segments that were fetched so far.
-    points: BTreeMap<Lsn, Points>,
+    /// In their order: the start, the name, and the Unix time of the storage.
+    segments: Vec<(Lsn, String, i64)>,
+    /// The segments that were fetched so far, by their index.
+    contents: BTreeMap<usize, Content>,
 }
 
-impl GroupArchive<'_> {
-    async fn read_points(&mut self, start: Lsn) -> Result<Points, BackupError> {
-        let known = self.points.get(&start);
-        let (None, Some((name, _)), Some(Range { backup, .. })) =
-            (known, self.segments.get(&start), self.ranges.first())
+impl<'a> GroupArchive<'a> {
+    /// Lists the WAL from the backup before `earliest` to the one after the wanted time. The first group sets `earliest`.
+    async fn open(
+        (repository, wanted): &'a (Repository, Wanted),
+        settings: &'a PostgresSettings,
+        earliest: &mut Option<DateTime<Utc>>,
+    ) -> Result<Self, BackupError> {
+        let (mut archive, mut ranges, mut segments) =
+            (Archive::open(repository, wanted).await?, Vec::new(), Vec::new());
+        if let Some(archive) = &mut archive {
+            // No option names the backups of a formation, so damaged ones serve if there are no others.
+            if archive.backups.iter().any(|it| it.describe_damage().is_none()) {
+                archive.backups.retain(|it| it.describe_damage().is_none());
+            }
+            let time = wanted.time.unwrap_or(DateTime::<Utc>::MAX_UTC);
+            let after = archive.backups.iter().find(|it| it.ended - CLOCK_SKEW > time);
+            let to = after.map_or(Lsn(u64::MAX), |it| it.stop);
+            archive.backups.retain(|it| it.ended <= time);
+            *earliest = earliest.or(archive.backups.last().map(|it| it.ended - SEARCH_TIME));
+            let first = archive.find_range(*earliest).await?.map(|it| it.backup.ended);
+            archive.backups.retain(|it| Some(it.ended) >= first);
+            let lost = archive
+                .find_lost(archive.backups.iter().flat_map(|it| it.parts.clone()).collect())
+                .await?;
+            archive.backups.retain(|it| !it.parts.iter().any(|part| lost.contains(part)));
+            let from = archive.backups.first().map_or(to, |it| it.start);
+            archive.list(&archive.directories_between(from, to)).await?;
+            ranges = archive.follow_all();
+            let is_replayed =
+                |start: &Lsn| ranges.iter().any(|it| (it.backup.stop..it.end).contains(start));
+            segments.extend(archive.segments().filter(|it| is_replayed(&it.0)));
+        }
+        Ok(Self { archive, settings, ranges, segments, contents: BTreeMap::new() })
+    }
+
+    async fn read(&mut self, index: usize) -> Result<Content, BackupError> {
+        let known = self.contents.get(&index);
+        let (None, Some((_, name, _)), Some(archive)) =
+            (known, self.segments.get(index), &self.archive)
         else {
             return Ok(known.cloned().unwrap_or_default());
         };
-        let scratch = on_disk(tempfile::tempdir).await?;
-        let action = ToolAction::CopySegment { archive: &backup.archive, name };
+        let scratch = archive.copy_segment(name).await?;
         // pg_waldump ends with the status 1 at a record that goes on in the next segment.
         let line = format!(
-            "{} && cd {} && {{ {program} -r XLOG {name} >records 2>&1 || {program} -V >/dev/null; }}",
-            self.repository.command(action, scratch.path(), Some(backup.major)),
+            "cd {} && {program} -V >/dev/null && {{ {program} -r XLOG {name}; TZ=UTC {program} -r Transaction {name} | \
+             grep -oE '[0-9-]{{10}} [0-9:]{{8}}' | tail -n 1; }} >records 2>/dev/null",
             quote(scratch.path()),
             program = quote(&self.settings.binary("pg_waldump")),
         );
-        run(
-            shell(&line)?,
-            &format!(
-                "{} at the WAL file {name} of {}",
-                describe_unreadable(self.repository),
-                self.repository.cluster
-            ),
-            Some(Deadline::in_ms(READ_LIMIT_MS)),
-        )
-        .await?;
+        run(shell(&line)?, "pg_waldump has failed", READ_LIMIT).await?;
         let records = on_disk(move || std::fs::read(scratch.path().join("records"))).await?;
+        let records = String::from_utf8_lossy(&records);
         let parse =
             |line: &str| RestorePoint::parse(line.split_once("desc: RESTORE_POINT ")?.1.trim());
-        let points = Points::from_iter(String::from_utf8_lossy(&records).lines().filter_map(parse));
-        Ok(self.points.entry(start).or_insert(points).clone())
+        let last_commit =
+            records.lines().last().and_then(|it| NaiveDateTime::parse_from_str(it, "%F %T").ok());
+        let content = Content {
+            points: records.lines().filter_map(parse).collect(),
+            last_commit: last_commit.map(|it| it.and_utc()),
+        };
+        Ok(self.contents.entry(index).or_insert(content).clone())
+    }
+
+    /// Returns the number of segments after which there is no point up to `time`.
+    async fn count_until(&mut self, time: DateTime<Utc>) -> Result<usize, BackupError> {
+        let mut low =
+            self.segments.iter().rposition(|it| it.2 < time.timestamp()).map_or(0, |it| it + 1);
+        // Each segment costs a download, and the answer is near `low` unless they were stored late.
+        let (mut high, mut step) = (self.segments.len(), 0_usize);
+        while low < high {
+            let probe = low + step.min((high - low) / 2);
+            let (mut next, mut found) = (probe, None);
+            while next < high && found.is_none() {
+                let Content { points, last_commit } = self.read(next).await?;
+                found = points.first().map(|it| it.0.0).or(last_commit.map(|it| it - CLOCK_SKEW));
+                next += 1;
+            }
+            (low, high) =
+                if found.is_some_and(|it| it <= time) { (next, high) } else { (low, probe) };
+            step = step.saturating_mul(2) | 1;
+        }
+        Ok(low)
     }
 
     /// Returns the range of the newest backup that leads to this point.
     async fn find_range(&mut self, point: RestorePoint) -> Result<Option<Range>, BackupError> {
-        // The clocks usually agree, and each segment costs a download.
-        match self.search(point, 1).await? {
-            None => self.search(point, CLOCK_SKEW_SECONDS).await,
-            found => Ok(found),
-        }
-    }
-
-    /// Looks in the segments that were stored from so many seconds before the point on.
-    async fn search(
-        &mut self,
-        point: RestorePoint,
-        seconds: i64,
-    ) -> Result<Option<Range>, BackupError> {
-        let later = self.segments.iter().filter(|(_, it)| it.1 >= point.0.timestamp() - seconds);
-        for start in Vec::from_iter(later.map(|it| *it.0)) {
-            let points = self.read_points(start).await?;
+        for index in (0..self.count_until(point.0).await?).rev() {
+            let (points, (start, _, stored)) =
+                (self.read(index).await?.points, &self.segments[index]);
             if points.contains(&(point, None)) {
                 let leads_there = |it: &&Range| {
-                    it.backup.ended <= point.0 && (it.backup.stop..it.end).contains(&start)
+                    it.backup.ended <= point.0 && (it.backup.stop..it.end).contains(start)
                 };
                 return Ok(self.ranges.iter().rfind(leads_there).cloned());
-            } else if points.iter().any(|it| it.0 > point) {
+            } else if points.iter().any(|it| it.0 < point)
+                || *stored < (point.0 - CLOCK_SKEW).timestamp()
+            {
                 break;
+            }
+        }
+        Ok(None)
+    }
+
+    /// Returns the time of the last commit or point.
+    async fn find_last_time(&mut self) -> Result<Option<DateTime<Utc>>, BackupError> {
+        for index in (0..self.segments.len()).rev() {
+            let Content { points, last_commit } = self.read(index).await?;
+            if let Some(time) = last_commit.max(points.last().map(|it| it.0.0)) {
+                return Ok(Some(time));
             }
         }
         Ok(None)
@@ -115,42 +175,47 @@ pub async fn find_restore_point(
     groups: &[(Repository, Wanted)],
     settings: &PostgresSettings,
 ) -> Result<Option<SharedPoint>, BackupError> {
-    let mut archives = Vec::new();
-    for (repository, wanted) in groups {
-        let (ranges, archive) = read_archive(repository, wanted).await?.unzip();
-        let ranges = ranges.unwrap_or_default();
-        let listed = archive
-            .iter()
-            .flat_map(|archive| ranges.iter().flat_map(|it| archive.list_segments(it)));
-        let segments = listed.map(|(start, name, stored)| (start, (name, stored))).collect();
-        archives.push(GroupArchive {
-            repository,
-            settings,
-            ranges,
-            segments,
-            points: BTreeMap::new(),
-        });
+    let (mut archives, mut earliest) = (Vec::new(), None);
+    for group in groups {
+        archives.push(GroupArchive::open(group, settings, &mut earliest).await?);
     }
-    let Some(((coordinator, workers), (_, Wanted { time, .. }))) =
-        archives.split_first_mut().zip(groups.first())
-    else {
-        return Ok(None);
-    };
-    let limit = time.map_or(i64::MAX, |it| it.timestamp() + CLOCK_SKEW_SECONDS);
-    // The first segment after the limit was being written at that time.
-    let count = coordinator.segments.values().take_while(|it| it.1 <= limit).count() + 1;
-    let earlier =
-        Vec::from_iter(coordinator.segments.iter().take(count).map(|(start, it)| (*start, it.1)));
-    let oldest = earlier.last().map_or(0, |it| it.1.min(limit) - SEARCH_SECONDS);
-    for (start, _) in earlier.into_iter().rev().take_while(|it| it.1 >= oldest) {
-        for (point, size) in coordinator.read_points(start).await?.into_iter().rev() {
+    let time = groups.first().and_then(|it| it.1.time);
+    let Some((point, ranges)) = search(&mut archives, time).await? else { return Ok(None) };
+    let stored = ranges.iter().flatten().map(|it| it.until).max();
+    let mut last_time = stored.unwrap_or_default();
+    if time.is_none() && last_time - point.0 > LONGEST_DISTANCE {
+        last_time = point.0;
+        for archive in &mut archives {
+            last_time = last_time.max(archive.find_last_time().await?.unwrap_or_default());
+        }
+    }
+    Ok(Some(SharedPoint { point, ranges, last_time }))
+}
+
+async fn search(
+    archives: &mut [GroupArchive<'_>],
+    time: Option<DateTime<Utc>>,
+) -> Result<Option<(RestorePoint, Vec<Option<Range>>)>, BackupError> {
+    let Some((coordinator, workers)) = archives.split_first_mut() else { return Ok(None) };
+    let count = coordinator.count_until(time.unwrap_or(DateTime::<Utc>::MAX_UTC)).await?;
+    let mut latest = time.map_or(i64::MAX, |it| it.timestamp());
+    latest = coordinator.segments[..count].last().map_or(latest, |it| it.2.min(latest));
+    let mut newest_point = None;
+    for index in (0..count).rev() {
+        if coordinator.segments[index].2 < latest - SEARCH_TIME.num_seconds() {
+            break;
+        }
+        for (point, size) in coordinator.read(index).await?.points.into_iter().rev() {
             let Some(size) = size.filter(|_| time.is_none_or(|it| point.0 <= it)) else { continue };
+            if *newest_point.get_or_insert(point.0) - point.0 > SEARCH_TIME {
+                return Ok(None);
+            }
             let mut ranges = vec![coordinator.find_range(point).await?];
             for worker in &mut *workers {
                 ranges.push(worker.find_range(point).await?);
             }
             if ranges.iter().flatten().count() == size {
-                return Ok(Some(SharedPoint { point, ranges }));
+                return Ok(Some((point, ranges)));
             }
         }
     }
@@ -167,8 +232,7 @@ impl SharedPoint {
             "the repository has no restore point in the hour before the target that all groups can reach: name a \
              later --time, or rebuild the formation if a group was removed since (docs/citus-backups.md)",
         )?;
-        let wanted =
-            time.or(found.ranges.iter().flatten().map(|it| it.until).max()).unwrap_or_default();
+        let wanted = time.unwrap_or(found.last_time);
         if wanted - found.point.0 <= LONGEST_DISTANCE {
             return Ok(found);
         }

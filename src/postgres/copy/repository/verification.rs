@@ -1,7 +1,7 @@
 //! Proves the latest backup by restoring it beside the running server.
 
 use super::recovery::Recovery;
-use super::{BackupError, Range, quote, run, shell};
+use super::{BackupError, NO_LIMIT, Range, Wanted, damage, quote, run, shell};
 use crate::bootstrap::restore::recovery_state;
 use crate::bootstrap::{isolation, restore_check};
 use hathi_config::{Repository, ToolAction, VerifySettings};
@@ -140,23 +140,32 @@ async fn restore_and_check(
     let moved_to = directory.join("tablespaces");
     let tablespaces = Some((backup.tablespaces.as_slice(), moved_to.as_path()));
     let restore = command(ToolAction::Restore { backup: &backup.name, tablespaces });
-    run(shell(&format!("{preamble}{restore}"))?, "the restore has failed", None).await?;
+    let restored = run(shell(&format!("{preamble}{restore}"))?, "the restore has failed", NO_LIMIT);
+    let warn = |why: BackupError| tracing::warn!("damage cannot be noted: {}", why.into_line());
+    if let Err(why) = restored.await {
+        damage::note_of_restore(repository, backup, &why).await.unwrap_or_else(warn);
+        return Err(why);
+    }
     let (place, live_dir) = (directory.clone(), live.data_dir.clone());
     on_disk(move || confine(&place, &live_dir)).await?;
-    // A busy cluster archives faster than this server may replay, so the recovery gets no later segment.
-    let fetch = format!(
-        "--restore_command=f=%f; case $f in *.history) ;; *) test ${{f#????????}} '<' {};; esac && {}",
-        range.next.get(8..).unwrap_or_default(),
-        command(ToolAction::FetchWal)
-    );
+    let fetch = damage::restore_command(&command(ToolAction::FetchWal), &range.next);
     let small = ["--shared_buffers=128MB", "--huge_pages=off", "--max_wal_size=1GB"];
-    let options = small.map(String::from).into_iter().chain([fetch]).collect();
+    let options = small.into_iter().chain((backup.major >= 17).then_some("--event_triggers=off"));
+    let options = options.map(String::from).chain([format!("--restore_command={fetch}")]).collect();
     let configuration = vec![live.config_file(), live.data_dir.join("postgresql.auto.conf")];
-    let _server =
-        Recovery { settings, range, target: None, configuration, options, preamble }.run().await?;
+    let recovery = Recovery { settings, range, target: None, configuration, options, preamble };
+    let recovered = recovery.run().await;
+    if let Err(why) = &recovered {
+        let wanted = Wanted::of_range(range);
+        damage::note_of_recovery(repository, &wanted, &settings.data_dir, why)
+            .await
+            .unwrap_or_else(warn);
+    }
+    let _server = recovered?;
     let restore_seconds = boottime().since(began).div_ceil(1_000);
 
     let database = verify.database.as_ref().unwrap_or(&live.database);
+    isolation::prepare_checks(settings, &recovery_state(settings, database).await?.0).await?;
     let (session, _) = recovery_state(settings, database).await?;
     let last_commit = restore_check::read_last_commit(&session).await;
     isolation::isolate(settings, &session).await?;
@@ -170,8 +179,8 @@ async fn restore_and_check(
         let mut command = shell(&line)?;
         command.current_dir(settings.data_dir.join(RESTORE_DIR));
         command.envs(live.superuser.username.as_ref().map(|name| ("PGUSER", name)));
-        command.env("PGOPTIONS", "-c statement_timeout=0 -c default_transaction_read_only=off");
-        run(command, "pg_amcheck has failed", None).await?;
+        command.env("PGOPTIONS", settings.local_target(0).options);
+        run(command, "pg_amcheck has failed", NO_LIMIT).await?;
     }
     if let Some(query) = &verify.query {
         let by = Deadline::in_ms(QUERY_LIMIT_MS);

@@ -9,6 +9,8 @@ const DIRECTORY: &str = "/var/lib/pgbackrest";
 const BUCKET: &str = "'s3://bucket/pg?endpoint=https://s3.test:9000'";
 /// The pgBackRest of Debian 12 knows no later version.
 const INIT: &str = "hathi init --bin-dir /usr/lib/postgresql/15/bin";
+const VERIFY: &str = "hathi ctl backup --verify";
+const LIST: &str = "hathi ctl backup --list";
 const COUNT: &str = "SELECT count(*) FROM orders";
 
 impl Machines {
@@ -57,6 +59,15 @@ async fn a_lost_cluster_is_rebuilt() {
     let mut machines = Machines::with_one_node().await;
     machines.run(1, "hathi ctl edit-config --force -p work_mem=7MB -p max_connections=120").await;
     machines.has(1, "SHOW work_mem", "7MB").await;
+    for line in [
+        "cp /etc/hathi/main.ca.crt /mnt/first.crt; hathi ctl rotate-secret --force",
+        "sed -n 's/^# secret: //p' /etc/hathi/main.yml >/mnt/secret",
+        "hathi ctl edit-config --force -s balancers.lb=5000",
+        "hathi renew-certificate /etc/hathi/main.yml --hosts db.example.org",
+    ] {
+        machines.run(1, line).await;
+    }
+    machines.shows(1, "cat /var/lib/postgresql/hathi-main/hathi.clients", "db.example.org").await;
     machines.run(1, "hathi ctl backup").await;
     machines.run(1, &format!("ls -d {DIRECTORY}/backup/main/*F_*I")).await;
     machines.archive_row(1).await;
@@ -65,11 +76,16 @@ async fn a_lost_cluster_is_rebuilt() {
     (4..=6).for_each(|n| machines.boot(n));
     let mut page = Runbook::open("runbooks/lost-cluster.md");
     let [restore] = steps(&mut page, "1. Restore the first member");
-    machines.type_block(4, &restore.with("hathi init", &format!("env {INIT}"))).await;
+    machines.run(4, "cp /mnt/secret .").await;
+    let said = machines.type_block(4, &restore.with("hathi init", &format!("env {INIT}"))).await;
+    let warnings = Vec::from_iter(said.lines().filter(|line| line.starts_with("warning: ")));
+    assert!(matches!(warnings[..], [only] if only.contains("a balancer at lb")), "{said}");
+    let client = "openssl s_client -starttls postgres -connect 10.0.0.9:5432 -CAfile /mnt/first.crt \
+                  -verify_hostname db.example.org";
+    machines.shows(5, client, "Verification: OK").await;
     machines.has(4, COUNT, "2").await;
     machines.shows(4, "hathi ctl show-config", "work_mem: 7MB").await;
     machines.has(4, "SHOW max_connections", "120").await;
-    machines.run(4, "sed -n 's/^# secret: //p' /etc/hathi/main.yml >/mnt/secret").await;
     let [join] = steps(&mut page, "2. Add the other members");
     for n in [5, 6] {
         machines.type_block(n, &join.with("10.0.0.5", &format!("10.0.0.{n}"))).await;
@@ -130,7 +146,6 @@ async fn backups_a_restore_and_a_copy() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn damage_in_a_repository_is_found() {
-    const VERIFY: &str = "hathi ctl backup --verify";
     let mut machines = Machines::with_one_node().await;
     let starts = machines.run(1, "head -3 /var/lib/postgresql/hathi-main/postmaster.pid").await;
     machines.boot(2);
@@ -153,21 +168,35 @@ async fn damage_in_a_repository_is_found() {
     let segment = machines.archive_row(1).await;
     machines.archive_row(1).await;
     let file = format!("$(find {DIRECTORY} -name '{segment}-*')");
-    machines.run(1, &format!("truncate -s 100 {file}")).await;
-    machines.refuses(1, VERIFY, "cannot be fetched or is damaged").await;
+    machines.run(1, &format!("cp {file} /tmp/intact; truncate -s 100 {file}")).await;
+    let moment = machines.moment(1).await;
+    machines.archive_row(1).await;
     machines.refuses_init(2, &copy, "cannot be fetched or is damaged").await;
-    machines.shows(1, "hathi ctl health # exit status 1", "verification").await;
-    machines.run(1, &format!("rm {file}")).await;
-    for command in [VERIFY, "hathi ctl restore --force"] {
+    machines.refuses(1, VERIFY, "cannot be fetched or is damaged").await;
+    // The damage starts a backup, and is still known after that has been verified.
+    let repairs = format!("{LIST} | grep -c 'gap in the archive.*succeeded'");
+    machines.shows(1, &repairs, "1").await;
+    machines.run(1, VERIFY).await;
+    let damaged = format!("has {segment}, which a verification has found damaged");
+    assert!(machines.run(1, LIST).await.contains(&damaged));
+    machines.refuses(1, &format!("hathi ctl restore --force --time {moment}"), &damaged).await;
+    machines.refuses_init(2, &format!("{copy} --time {moment}"), &damaged).await;
+    machines.run(1, &format!("sleep 1; cat /tmp/intact >{file}")).await;
+    assert!(!machines.run(1, LIST).await.contains("and then"));
+
+    let segment = machines.archive_row(1).await;
+    machines.archive_row(1).await;
+    machines.run(1, &format!("find {DIRECTORY} -name '{segment}-*' -delete")).await;
+    for command in ["hathi ctl restore --force", VERIFY] {
         machines.refuses(1, command, &format!("lacks {segment}")).await;
     }
-    machines.shows(1, "hathi ctl backup --list", &format!("then lacks {segment}")).await;
-    // A new agent lists the repository at once.
-    machines.run(1, "systemctl kill --kill-who=main -s USR2 hathi@main").await;
-    machines.shows(1, "hathi ctl backup --list | grep 'gap in the archive'", "succeeded").await;
+    machines.shows(1, LIST, &format!("then lacks {segment}")).await;
+    machines.shows(1, &repairs, "2").await;
 
     machines.run(1, &format!("truncate -s 1000 {DIRECTORY}/backup/main/latest/bundle/1")).await;
     machines.refuses(1, VERIFY, "the restore has failed").await;
+    assert!(machines.run(1, LIST).await.contains("damaged backups that are left out: 1"));
+    machines.shows(1, &format!("{LIST} | grep -c 'first backup.*succeeded'"), "2").await;
     machines.run(1, "hathi ctl backup; install -d -o postgres /tmp/space").await;
     machines.sql(1, "CREATE TABLESPACE space LOCATION '/tmp/space'").await;
     machines.sql(1, "ALTER TABLE orders SET TABLESPACE space; CREATE INDEX ON orders (n)").await;
@@ -184,7 +213,7 @@ async fn damage_in_a_repository_is_found() {
             "verify_directory: null, verify_query: 'SELECT count(*) = 3 FROM orders'",
             "not returned true",
         ),
-        ("verify_query: 'SELECT count(*) = 4 FROM orders'", "its restore took"),
+        ("verify_query: 'SELECT count(*) = 7 FROM orders'", "its restore took"),
     ] {
         machines.edit(1, &format!("backup: {{{keys}}}")).await;
         let said = machines
@@ -200,6 +229,7 @@ async fn damage_in_a_repository_is_found() {
         .await;
     machines.archive_row(1).await;
     machines.refuses(1, VERIFY, "pg_amcheck has failed").await;
+    machines.shows(1, "hathi ctl health # exit status 1", "verification").await;
     machines.run(1, &format!("cd {DIRECTORY}/archive/main/15-1; mkdir 0000000900000000; touch $_/${{_}}00000001; hathi ctl backup")).await;
     machines.shows(1, "curl -sk https://10.0.0.1:8008/patroni", "written timeline 9").await;
     machines.shows(1, "! ls -d /var/lib/postgresql/*verification*", "").await;
@@ -207,6 +237,81 @@ async fn damage_in_a_repository_is_found() {
         machines.run(1, "head -3 /var/lib/postgresql/hathi-main/postmaster.pid").await,
         starts
     );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_lost_or_marked_backup_does_not_count() {
+    let mut machines = Machines::with_one_node().await;
+    machines.run(1, "hathi ctl backup").await;
+    machines.run(1, &format!("rm {DIRECTORY}/backup/main/2*F/backup.manifest")).await;
+    assert!(machines.run(1, LIST).await.contains("can restore nothing"));
+    // A new agent lists the repository at once.
+    machines.run(1, "systemctl kill --kill-who=main -s USR2 hathi@main").await;
+    machines.shows(1, &format!("{LIST} | grep -c 'first backup.*succeeded'"), "2").await;
+
+    machines.sql(1, "CREATE TABLE later AS SELECT 1").await;
+    machines.sql(1, "CHECKPOINT").await;
+    let path = "su - postgres -c \"psql -Atc \\\"SELECT pg_relation_filepath('later')\\\"\"";
+    let file = machines.run(1, path).await.trim().to_owned();
+    let place = format!("of=/var/lib/postgresql/hathi-main/{file} bs=1 seek=4000 conv=notrunc");
+    machines.run(1, &format!("echo damage | dd {place}")).await;
+    machines.refuses(1, "hathi ctl backup", &file).await;
+    machines.shows(1, "hathi ctl health # exit status 1", "has a damaged page").await;
+    // The copy gets the table from the WAL.
+    machines.boot(2);
+    let copy = format!("--from-backup {DIRECTORY} --purpose copy");
+    machines.run(2, &format!("{INIT} --yes --start --address 10.0.0.2 {copy}")).await;
+    machines.has(2, "TABLE later", "1").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn backups_work_with_the_settings_of_a_real_server() {
+    let mut machines = Machines::with_one_node().await;
+    machines.run(1, "install -d -o postgres /tmp/second").await;
+    machines
+        .write(
+            1,
+            "/etc/pgbackrest.conf",
+            "[global]\nrepo2-path=/tmp/second\nrepo2-retention-full=2\n",
+        )
+        .await;
+    machines.run(1, &format!("hathi ctl backup --repository {DIRECTORY} --force")).await;
+    // The asynchronous archiver holds this lock.
+    machines
+        .run(1, "su postgres -c 'flock /tmp/pgbackrest/main-archive.lock hathi ctl backup'")
+        .await;
+    let second = machines.run(1, "cd /tmp/second; echo archive/* backup/* backup/main/2*").await;
+    assert!(
+        second.starts_with("archive/main backup/main ") && second.matches("/2").count() == 1,
+        "{second}"
+    );
+    assert!(second.trim_end().ends_with('F'), "{second}");
+
+    for statement in [
+        "CREATE EXTENSION amcheck VERSION '1.2'",
+        "CREATE FUNCTION refuse() RETURNS event_trigger LANGUAGE plpgsql AS 'BEGIN RAISE division_by_zero; END'",
+        "CREATE EVENT TRIGGER guard ON ddl_command_start EXECUTE FUNCTION refuse(); ALTER EVENT TRIGGER guard ENABLE ALWAYS",
+        "ALTER DATABASE template1 SET idle_session_timeout = 10",
+    ] {
+        machines.sql(1, statement).await;
+    }
+    machines.run(1, &format!("hathi ctl backup && {VERIFY}")).await;
+
+    // The name of the only backup's first segment fits each size.
+    machines.boot(2);
+    let tool = "pgbackrest --stanza=main --repo1-path=/tmp/large --pg1-path=/tmp/old";
+    let script = format!(
+        "set -e; cd /tmp; PATH=/usr/lib/postgresql/15/bin:$PATH; initdb -N --no-locale --wal-segsize=32 old\n\
+         pg_resetwal -l 00000001000000000000007F old; echo \"archive_command = '{tool} archive-push %p'\" >>old/postgresql.conf\n\
+         pg_ctl -w -D old -l log -o --archive_mode=on start; {tool} stanza-create; {tool} --start-fast backup\n\
+         ls large/archive/main/15-1/*/000000010000000100000000.*.backup; psql -c 'CREATE TABLE orders AS SELECT 7'\n\
+         pg_ctl -w -D old stop\n"
+    );
+    machines.write(2, "/tmp/script", &script).await;
+    machines.run(2, "su postgres -c 'sh /tmp/script'").await;
+    let copy = "--from-backup /tmp/large --purpose copy";
+    machines.run(2, &format!("{INIT} --yes --start --address 10.0.0.2 {copy}")).await;
+    machines.has(2, COUNT, "1").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -315,7 +420,18 @@ async fn s3_with_the_newest_pgbackrest() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn s3_with_debians_barman() {
-    live_on_s3("barman", false).await;
+    let machines = live_on_s3("barman", false).await;
+    machines.run(4, "hathi ctl backup").await;
+    let segment = machines.archive_row(4).await;
+    machines.archive_row(4).await;
+    let script = format!(
+        "import boto3\ns3 = boto3.client('s3', endpoint_url='https://s3.test:9000')\n\
+         s3.put_object(Bucket='bucket', Key='pg/main-15/wals/{segment:.16}/{segment}.gz', Body=b'damage')\n"
+    );
+    machines.write(4, "/tmp/damage.py", &script).await;
+    machines.run(4, "su - postgres -c '/usr/bin/python3 /tmp/damage.py'").await;
+    machines.refuses(4, VERIFY, "cannot be fetched or is damaged").await;
+    assert!(machines.run(4, LIST).await.contains(&format!("has {segment}, which a verification")));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -156,6 +156,11 @@ async fn a_formation_is_made_and_restored() {
     for n in [1, 2] {
         machines.sql(n, "DROP TABLE kept").await;
     }
+    machines.next_restore_point().await;
+    // As in a copy of the repository, all files were stored long after they were written.
+    machines
+        .run(1, "find /var/lib/pgbackrest/archive -type f -exec touch -c -d '2 hours' {} +")
+        .await;
     machines.refuses(2, "hathi ctl restore --force --time '1 hour ago'", "no restore point").await;
     machines.run(2, &format!("hathi ctl restore --force --time {time}")).await;
     for n in [1, 2] {

@@ -1,0 +1,112 @@
+//! Notes in the repository what a failed verification has proved, so that each later reader knows it, even after the loss
+//! of the cluster. A failure that may be the network's or this machine's proves nothing.
+
+use super::archive::Archive;
+use super::catalog::{Backup, ask};
+use super::{BackupError, READ_LIMIT, Wanted, run, shell};
+use hathi_config::{Repository, ToolAction};
+use hathi_dcs::Lsn;
+use hathi_disk::on_disk;
+use hathi_postgres_data_dir::agent_files::RESTORE_DIR;
+use std::path::Path;
+
+/// The words of a restore for a stored file that is wrong or missing: pgBackRest's codes, and those of Barman's Python.
+const SIGNS_OF_DAMAGE: [&str; 11] = [
+    "[026]",
+    "[029]",
+    "[055]",
+    "[095]",
+    "Missing file",
+    "unexpected end of data",
+    "invalid compressed data",
+    "not a gzip file",
+    "bad checksum",
+    "invalid header",
+    "empty file",
+];
+
+async fn note(repository: &Repository, backup: &Backup, subject: &str) -> Result<(), BackupError> {
+    let action = ToolAction::NoteDamage { backup: &backup.name, subject };
+    ask(repository, action, backup.major).await.map(drop)
+}
+
+/// Returns the part that the error of a restore shows to be damaged. Unless it names one, the whole chain is in doubt.
+fn find_damaged_part<'a>(parts: &'a [String], line: &str) -> Option<&'a String> {
+    let part = parts.iter().rfind(|it| line.contains(*it)).or(parts.first());
+    part.filter(|_| SIGNS_OF_DAMAGE.iter().any(|it| line.contains(it)))
+}
+
+/// Notes the damage that has made a restore fail, if there is some.
+pub(super) async fn note_of_restore(
+    repository: &Repository,
+    backup: &Backup,
+    failure: &BackupError,
+) -> Result<(), BackupError> {
+    match find_damaged_part(&backup.parts, failure.output.as_deref().unwrap_or_default()) {
+        Some(part) => note(repository, backup, part).await,
+        None => Ok(()),
+    }
+}
+
+/// Returns a `restore_command` that fetches no segment from `next` on, and keeps account of the others. A busy cluster
+/// archives faster than the recovery may replay.
+pub(super) fn restore_command(fetch: &str, next: &str) -> String {
+    format!(
+        "f=%f; p=${{f#????????}}; note() {{ case $f in *.history) ;; *) test $p '<' {} && \
+         echo $p $1 >>{RESTORE_DIR}/fetches;; esac; }}; note asked && {fetch} && note got",
+        next.get(8..).unwrap_or_default()
+    )
+}
+
+/// Notes the last segment that a recovery with [`restore_command`] has asked for, if that is the cause of its failure.
+pub(super) async fn note_of_recovery(
+    repository: &Repository,
+    wanted: &Wanted,
+    data_dir: &Path,
+    failure: &BackupError,
+) -> Result<(), BackupError> {
+    let file = data_dir.join(RESTORE_DIR).join("fetches");
+    let account = on_disk(move || Ok(std::fs::read_to_string(file).unwrap_or_default())).await?;
+    let Some((place, word)) = account.lines().max().and_then(|it| it.split_once(' ')) else {
+        return Ok(());
+    };
+    let Some(mut archive) = Archive::open(repository, wanted).await? else { return Ok(()) };
+    let start = Lsn(u64::from_str_radix(place, 16)?);
+    archive.list(&archive.directories_between(start, start)).await?;
+    let segment = archive.segments().find(|it| it.1.ends_with(place));
+    let Some(((_, name, stored), backup)) = segment.zip(archive.backups.first()) else {
+        return Ok(());
+    };
+    let is_damaged = if word == "got" {
+        failure.is_of_unreadable_wal()
+    } else {
+        // The repository has just answered, and must do so again for the note.
+        let line =
+            repository.command(ToolAction::FetchSegment(&name), data_dir, Some(backup.major));
+        let fetched = run(shell(&line)?, "", READ_LIMIT).await;
+        fetched.is_err_and(|why| why.output.is_some())
+    };
+    if is_damaged { note(repository, backup, &format!("{name}-{stored}")).await } else { Ok(()) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_wrong_file_proves_damage() {
+        let parts = ["1F".to_owned(), "1F_2I".to_owned()];
+        for (line, expected) in [
+            ("ERROR: [029]: zlib threw error: [-3] data error", Some("1F")),
+            (
+                "ERROR: [055]: unable to open missing file '/r/backup/main/1F_2I/bundle/1'",
+                Some("1F_2I"),
+            ),
+            ("ERROR: Barman cloud restore exception: unexpected end of data", Some("1F")),
+            ("ERROR: [049]: unable to connect to 's3.test:9000'", None),
+            ("ERROR: [064]: unable to write '/v/1F/1': [28] No space left on device", None),
+        ] {
+            assert_eq!(find_damaged_part(&parts, line).map(String::as_str), expected, "{line}");
+        }
+    }
+}
