@@ -90,9 +90,10 @@ pub async fn warn_unless_in_force(
     let ask = async {
         let hash = hash_of_masked(context, config).await;
         let (hash, by) = (hash.unwrap_or_else(|| config_hash::compute(config)), Deadline::in_ms(0));
-        while is_config_pending(context, leader, hash, by).await.ok()? {
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
+        let look = async |_: &mut Wait| {
+            is_config_pending(context, leader, hash, by).await.map(|it| (!it).then_some(()))
+        };
+        Wait::every(POLL_INTERVAL).until(look).await.ok()?;
         let profile = fetch_profile(context, leader).await.ok()?;
         Some((profile, fetch_status(context, leader).await.ok()?.refused_settings))
     };
