@@ -171,16 +171,7 @@ async fn restore_and_check(
     isolation::isolate(settings, &session).await?;
     let has_amcheck = backup.major >= 14;
     if has_amcheck {
-        let program = quote(&settings.binary("pg_amcheck"));
-        let line = format!(
-            "{preamble}{program} --all --install-missing -h /proc/self/cwd -p {}",
-            live.port
-        );
-        let mut command = shell(&line)?;
-        command.current_dir(settings.data_dir.join(RESTORE_DIR));
-        command.envs(live.superuser.username.as_ref().map(|name| ("PGUSER", name)));
-        command.env("PGOPTIONS", settings.local_target(0).options);
-        run(command, "pg_amcheck has failed", NO_LIMIT).await?;
+        run_amcheck(settings, preamble).await?;
     }
     if let Some(query) = &verify.query {
         let by = Deadline::in_ms(QUERY_LIMIT_MS);
@@ -194,6 +185,17 @@ async fn restore_and_check(
         }
     }
     Ok(Verified { restore_seconds, last_commit, has_amcheck })
+}
+
+/// Checks the tables and B-trees of the restored copy.
+async fn run_amcheck(settings: &PostgresSettings, preamble: &str) -> Result<(), BackupError> {
+    let (program, port) = (quote(&settings.binary("pg_amcheck")), settings.port);
+    let line = format!("{preamble}{program} --all --install-missing -h /proc/self/cwd -p {port}");
+    let mut command = shell(&line)?;
+    command.current_dir(settings.data_dir.join(RESTORE_DIR));
+    command.envs(settings.superuser.username.as_ref().map(|name| ("PGUSER", name)));
+    command.env("PGOPTIONS", settings.local_target(0).options);
+    run(command, "pg_amcheck has failed", NO_LIMIT).await.map(drop)
 }
 
 /// Makes sure that the recovery writes only below `directory`. Blocks on the disk.
