@@ -57,8 +57,6 @@ pub enum MemberCommand {
     /// POST /reinitialize.
     Reinitialize {
         force: bool,
-        /// `force` does not accept the loss of commits.
-        keeps_commits: bool,
         from_leader: bool,
         /// No delta copy is tried.
         full: bool,

@@ -126,15 +126,7 @@ impl World {
             OperatorCommand::Reinitialize => {
                 self.fault("reinitialize ordered");
                 let (force, from_leader) = (random.percent(40), random.percent(50));
-                self.order(
-                    node,
-                    MemberCommand::Reinitialize {
-                        force,
-                        keeps_commits: false,
-                        from_leader,
-                        full: false,
-                    },
-                );
+                self.order(node, MemberCommand::Reinitialize { force, from_leader, full: false });
             }
             OperatorCommand::ScheduleSwitchover => {
                 self.fault("switchover scheduled");

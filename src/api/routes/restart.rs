@@ -119,7 +119,6 @@ fn parse_reinitialize(body: &JsonObject) -> MemberCommand {
     MemberCommand::Reinitialize {
         // A value that is not understood forces nothing.
         force: body.get("force").and_then(hathi_config::boolean) == Some(true),
-        keeps_commits: is_on(body.get("keep_commits")),
         from_leader,
         full: is_on(body.get("full")),
     }

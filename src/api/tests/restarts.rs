@@ -134,12 +134,8 @@ async fn bodies_may_be_left_out_and_bad_ones_do_nothing() {
     let text = "as the agent said".to_owned();
     let mut received = agent(commands, OperatorReply::new(503, text));
     let restart = MemberCommand::Restart(RestartConditions::default());
-    let reinitialize = |force, from_leader| MemberCommand::Reinitialize {
-        force,
-        keeps_commits: false,
-        from_leader,
-        full: false,
-    };
+    let reinitialize =
+        |force, from_leader| MemberCommand::Reinitialize { force, from_leader, full: false };
     for (path, command) in [("/restart", restart), ("/reinitialize", reinitialize(false, false))] {
         for (headers, body) in
             [("", b"".as_slice()), ("Content-Length: 0\r\n", b""), ("Content-Length: 2\r\n", b"{}")]
@@ -158,15 +154,6 @@ async fn bodies_may_be_left_out_and_bad_ones_do_nothing() {
         (r#"{"force": true}"#, reinitialize(true, false)),
         (r#"{"force": "on", "from_leader": "1"}"#, reinitialize(true, true)),
         (r#"{"from-leader": "yes"}"#, reinitialize(false, true)),
-        (
-            r#"{"force": true, "keep_commits": true}"#,
-            MemberCommand::Reinitialize {
-                force: true,
-                keeps_commits: true,
-                from_leader: false,
-                full: false,
-            },
-        ),
         (r#"{"force": "flase"}"#, reinitialize(false, false)),
         (r#"{"force": "no", "zzz": true}"#, reinitialize(false, false)),
     ] {

@@ -32,12 +32,9 @@ pub struct ReinitArguments {
     /// Give up waiting after so many seconds; the members go on
     #[arg(long, value_name = "SECONDS", requires = "wait")]
     timeout: Option<f64>,
-    /// Do not ask for confirmation
+    /// Do not ask for confirmation, not even if the member has data that the leader lacks
     #[arg(long)]
     force: bool,
-    /// Accept the loss of commits that only this member may have
-    #[arg(long)]
-    yes_i_am_aware: bool,
 }
 
 /// Runs the command.
@@ -100,14 +97,11 @@ async fn reinitialize(
     replies: &mut Replies<'_>,
 ) -> Result<bool, CtlError> {
     let name = &member.name;
-    let mut force = arguments.force || arguments.yes_i_am_aware;
+    let mut force = arguments.force;
     loop {
         let mut body = json!({ "force": force, "from_leader": arguments.from_leader });
         if arguments.full {
             body["full"] = true.into();
-        }
-        if arguments.force && !arguments.yes_i_am_aware && member.data.agent.is_some() {
-            body["keep_commits"] = true.into();
         }
         let request =
             context.members.post_long_running(member, "reinitialize", &body, REQUEST_TIMEOUT);
@@ -126,9 +120,6 @@ async fn reinitialize(
             return Ok(true);
         }
         replies.report_refusal("reinitialize", member, &answer);
-        if force && answer.status == StatusCode::CONFLICT {
-            context.console.print_notice("--yes-i-am-aware accepts that loss");
-        }
         let question = if answer.status == StatusCode::CONFLICT {
             "Do you want to discard that and reinitialize anyway?"
         } else if replies::body(&answer).ends_with(" already in progress") {

@@ -10,15 +10,12 @@ use hathi_model::task::{ReinitReason, Task};
 use hathi_model::testing::mutation::{Mutation, is_mutated};
 use hathi_model::upstream::Upstream;
 
-/// The only loss that is no loss of commits.
-const EARLIER_STATE: &str = "the earlier state of the data that a delayed or paused replay keeps";
-
 /// The answer to the command.
 pub enum ReinitDecision {
     /// With a sentence on what the copy discards, if the operator has accepted a loss.
     Started(Decision, Option<String>),
     Refused(String),
-    /// The request does not accept a loss, and the text says what the copy would discard.
+    /// The request lacks `force`, and the text says what the copy would discard.
     NeedsConsent(String),
     AfterTask,
 }
@@ -46,7 +43,7 @@ pub fn find_loss(cycle: &Cycle<'_>) -> Option<&'static str> {
         || matches!(&pg.server, ServerStatus::Standby(standby)
             if standby.apply_delay.is_some() || standby.replay_paused);
     if is_held_back {
-        return Some(EARLIER_STATE);
+        return Some("the earlier state of the data that a delayed or paused replay keeps");
     }
     has_rejected_stream(cycle).then_some(
         "what may be the only copy of some commits, because the WAL that was received last does not replay here",
@@ -87,7 +84,6 @@ fn source_of_standby_leader(cycle: &Cycle<'_>) -> Option<Upstream> {
 pub async fn reinitialize(
     cycle: &mut Cycle<'_>,
     force: bool,
-    keeps_commits: bool,
     from_leader: bool,
     full: bool,
 ) -> ReinitDecision {
@@ -103,9 +99,9 @@ pub async fn reinitialize(
         return ReinitDecision::Refused("I am the leader, can not reinitialize".into());
     }
     let loss = find_loss(cycle).or(mine.then_some("what may be the only copy of some commits"));
-    if let Some(loss) = loss.filter(|it| !force || keeps_commits && *it != EARLIER_STATE) {
+    if let Some(loss) = loss.filter(|_| !force) {
         return ReinitDecision::NeedsConsent(format!(
-            "a new copy would discard {loss}; save the data if you need them, and then accept the loss"
+            "a new copy would discard {loss}; save the data if you need them, and then reinitialize with force"
         ));
     }
     if let Some(task) = cycle.loop_state.task {

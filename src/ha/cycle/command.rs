@@ -36,8 +36,8 @@ pub async fn decide_with_command(
             Some(_) => reply_now(200, "scheduled restart deleted"),
             None => reply_now(404, "no restarts are scheduled"),
         },
-        Some(MemberCommand::Reinitialize { force, keeps_commits, from_leader, full }) => {
-            match reinitialize(cycle, *force, *keeps_commits, *from_leader, *full).await {
+        Some(MemberCommand::Reinitialize { force, from_leader, full }) => {
+            match reinitialize(cycle, *force, *from_leader, *full).await {
                 ReinitDecision::Started(decision, loss) => {
                     let outcome = perform(cycle, decision).await;
                     if outcome.start.is_some() {

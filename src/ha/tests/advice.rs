@@ -73,14 +73,12 @@ fn a_new_copy_needs_consent_if_it_discards_something() {
             (with(|it| it.pg.server = idle(None)), None),
         ]
     };
-    for (force, keeps_commits) in [(false, false), (true, false), (true, true)] {
+    for force in [false, true] {
         for (mut scene, loss) in cases() {
-            let command =
-                MemberCommand::Reinitialize { force, keeps_commits, from_leader: true, full: true };
+            let command = MemberCommand::Reinitialize { force, from_leader: true, full: true };
             let (came, reply) = scene.asked(Some(&command));
             let Some(CommandReply::Now(reply)) = reply else { panic!("{loss:?}: {came:?}") };
-            let is_refused =
-                loss.is_some_and(|it| !force || keeps_commits && it != "the earlier state");
+            let is_refused = loss.is_some() && !force;
             assert_eq!(reply.status, if is_refused { 409 } else { 200 }, "{loss:?}: {reply:?}");
             let said = if is_refused { Some(&reply.text) } else { reply.reasons.first() };
             assert_eq!(said.is_some(), loss.is_some(), "{reply:?}");

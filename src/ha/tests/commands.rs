@@ -37,7 +37,7 @@ fn restart() -> MemberCommand {
 }
 
 fn reinitialize(force: bool, from_leader: bool) -> MemberCommand {
-    MemberCommand::Reinitialize { force, keeps_commits: false, from_leader, full: false }
+    MemberCommand::Reinitialize { force, from_leader, full: false }
 }
 
 fn busy(scene: Scenario, name: &'static str, kind: TaskKind) -> Scenario {

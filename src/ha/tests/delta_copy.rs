@@ -122,7 +122,6 @@ fn a_reinitialize_chooses_its_way_and_its_source() {
         });
         let (came, _) = scene.asked(Some(&MemberCommand::Reinitialize {
             force: false,
-            keeps_commits: false,
             from_leader: false,
             full,
         }));

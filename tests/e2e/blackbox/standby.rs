@@ -196,8 +196,6 @@ async fn a_site_with_another_history_follows_after_new_copies() {
     let answer = other.send(0, "POST", "/reinitialize", json!({})).await.expect("an answer");
     assert!(answer.body.contains("the only copy of some commits"), "{}", answer.body);
     let (code, said) = other.run_ctl(0, "reinit hathi-test node1 --force").await;
-    assert!(code == 1 && said.contains("--yes-i-am-aware accepts"), "{said}");
-    let (code, said) = other.run_ctl(0, "reinit hathi-test node1 --force --yes-i-am-aware").await;
     assert_eq!(code, 0, "{said}");
     has_rows(&other, 0, 3).await;
     no_node_is_writable(&other).await;

@@ -131,12 +131,8 @@ impl World {
                 format!("{name} goes away")
             }
             (None, 2) => {
-                let reinit = MemberCommand::Reinitialize {
-                    force: true,
-                    keeps_commits: false,
-                    from_leader: true,
-                    full: true,
-                };
+                let reinit =
+                    MemberCommand::Reinitialize { force: true, from_leader: true, full: true };
                 self.after(0, move |world| world.order(node, reinit));
                 format!("{name} is copied")
             }
