@@ -37,7 +37,8 @@ impl ReplicaCounts {
     pub fn record(&mut self, index: usize, replicas: u32) -> u32 {
         let index = index % self.0.len();
         for (at, count) in self.0.iter_mut().enumerate() {
-            *count = if at == index { replicas } else { replicas.max(*count) };
+            // One address may stand for several Sentinels, and one that was just reset knows no replica.
+            *count = replicas.max(if at == index { (*count).min(1) } else { *count });
         }
         let mut sorted = self.0.clone();
         sorted.sort_unstable();
@@ -134,6 +135,6 @@ mod tests {
             assert_eq!(counts.record(sentinel, replicas), required, "{sentinel}: {replicas}");
         }
         let mut single = ReplicaCounts::new(1);
-        assert_eq!([5, 2].map(|replicas| single.record(0, replicas)), [3, 1]);
+        assert_eq!([0, 5, 2, 0].map(|replicas| single.record(0, replicas)), [0, 3, 1, 1]);
     }
 }
