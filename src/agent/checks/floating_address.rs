@@ -15,7 +15,6 @@ use hathi_dcs::{Millis, Unfit, boottime};
 use hathi_model::problem::{Problem, ProblemKind};
 use hathi_pgclient::ping::probe_port;
 use hathi_process::interfaces;
-use hathi_rest::cluster::host_and_port;
 use hathi_rest::floating_address::{RouterStatus, socket_name};
 use std::io::ErrorKind;
 use std::net::IpAddr;
@@ -74,7 +73,9 @@ impl Check for FloatingAddress {
             match hathi_tasks::spawn_blocking(interfaces::addresses).await.ok()? {
                 Ok(addresses) => {
                     let is_held = addresses.iter().any(|it| it.address == check.address);
-                    check.check_connection(snapshot, is_held, boottime()).await;
+                    let listen = parts.postgres.data_dir.listen_in_force();
+                    let port = listen.filter(|_| is_held).map(|(_, port)| port);
+                    check.check_connection(snapshot, port, boottime()).await;
                     (is_held, check.find_problem(snapshot, status.as_ref(), is_held, boottime()))
                 }
                 Err(why) => {
@@ -172,11 +173,10 @@ impl AddressCheck {
         }
     }
 
-    /// Connects to the primary that holds the address as a client would, unless that has succeeded lately.
-    async fn check_connection(&mut self, snapshot: &Snapshot, is_held: bool, now: Millis) {
-        let server = host_and_port(&snapshot.settings.conn_url)
-            .filter(|_| is_held && serves_writes(snapshot));
-        let Some((_, port)) = server else {
+    /// Connects to the primary that holds the address as a client would, unless that has succeeded lately. `port` is
+    /// that of PostgreSQL, if this machine has the address; `connect_address` may have that of a proxy.
+    async fn check_connection(&mut self, snapshot: &Snapshot, port: Option<u16>, now: Millis) {
+        let Some(port) = port.filter(|_| serves_writes(snapshot)) else {
             self.connection = None;
             return;
         };
@@ -444,15 +444,13 @@ mod tests {
     #[tokio::test]
     async fn an_address_counts_only_if_the_server_listens_there() {
         let server = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let mut primary = snapshot("primary", Millis(0));
-        Arc::make_mut(&mut primary.settings).conn_url =
-            format!("postgres://{}/postgres", server.local_addr().unwrap());
+        let (primary, port) = (snapshot("primary", Millis(0)), server.local_addr().unwrap().port());
         let router = RouterStatus { is_held: true, ..RouterStatus::default() };
         for (address, is_held, is_fault) in
             [("127.0.0.1", true, false), ("127.99.0.9", true, true), ("127.99.0.9", false, false)]
         {
             let mut check = AddressCheck::new(address.parse().unwrap(), None);
-            check.check_connection(&primary, is_held, Millis(0)).await;
+            check.check_connection(&primary, is_held.then_some(port), Millis(0)).await;
             let problem = check.find_fault(&primary, Some(&router), false, Millis(0));
             assert_eq!(problem.is_some(), is_fault, "{address}: {problem:?}");
         }

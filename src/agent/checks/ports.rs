@@ -204,8 +204,8 @@ impl Check for Ports {
             if let Some(Fault::Login(LoginFailure { prevents_streaming, why })) = fault {
                 let what =
                     format!("this member cannot log in to PostgreSQL on {member} {why:.300}");
-                let advice = "give the role its configured password, and check pg_hba and the certificates; if \
-                              there is no answer, check the MTU of the path";
+                let advice = "on the primary, give the role the password of postgresql.authentication with ALTER \
+                              ROLE, and check pg_hba and the certificates; if there is no answer, check the MTU";
                 problems.push(Problem::with_advice(ProblemKind::Unreachable, &what, advice));
                 closed.postgres.extend(prevents_streaming.then_some(member));
                 continue;

@@ -40,6 +40,8 @@ impl LocalPostgres {
             };
             match exchange.await {
                 Ok(()) | Err(SqlError::Rejecting(_)) => {}
+                // A copy or a backup may have taken the last WAL sender.
+                Err(why) if why.code() == Some("53300") => {}
                 // Its stream shows that the path carries full packets.
                 Err(SqlError::TimedOut { .. }) if is_leader => {}
                 Err(why) => return failure(&target, why, true),

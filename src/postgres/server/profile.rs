@@ -60,10 +60,12 @@ Replication|Preset|File Locations|Lock Management|Error Handling)|/ (Connection 
 client_min_messages|gin_pending_list_limit|citus[.]local_hostname)|(library|control)_path$'";
 
 /// Lists the parameters in the files that cannot be applied, except those that wait for a restart. A library judges its
-/// parameters only in a process that has loaded it, so no check before a start finds those.
+/// parameters only in a process that has loaded it, so no check before a start finds those. A value that is in force is refused
+/// here if it names an object of another database.
 const REFUSED: &str = "\
-SELECT DISTINCT coalesce(name, regexp_replace(sourcefile, '.*/', '')) FROM pg_file_settings f WHERE error IS NOT NULL
- AND NOT EXISTS (SELECT FROM pg_settings s WHERE lower(s.name) = lower(f.name) AND pending_restart OFFSET 0)";
+SELECT DISTINCT coalesce(name, regexp_replace(sourcefile, '.*/', '')) FROM pg_file_settings f
+WHERE error IS NOT NULL AND sourcefile IS NOT NULL AND NOT EXISTS (
+ SELECT FROM pg_settings s WHERE lower(s.name) = lower(f.name) AND (pending_restart OR reset_val = f.setting) OFFSET 0)";
 
 /// Leaves out the lines that admit the members, which follow their addresses. Each included file has its own numbers.
 const HBA_RULES: &str = "\
