@@ -95,9 +95,19 @@ pub async fn run(
                 let patch = changes::patch(&before, &after);
                 if let Some((section, leader)) = patch.get("postgresql").zip(view.leader_member()) {
                     let changed = || section["parameters"].as_object().into_iter().flatten();
-                    let is_changed =
-                        |name: &str| changed().any(|(it, _)| it.eq_ignore_ascii_case(name));
-                    applied_config::warn_unless_in_force(context, leader, &after, is_changed).await;
+                    let is_changed = |name: &str| {
+                        section.get(name).is_some()
+                            || changed().any(|(it, _)| it.eq_ignore_ascii_case(name))
+                    };
+                    if applied_config::warn_unless_in_force(context, leader, &after, is_changed)
+                        .await
+                        && !arguments.yes_i_am_aware
+                    {
+                        report_result(context, true, after);
+                        return Err(CtlError::refused(
+                            "the change is stored and not in force: correct it",
+                        ));
+                    }
                 }
                 return Ok(report_result(context, true, after));
             }

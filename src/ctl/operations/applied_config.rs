@@ -80,13 +80,13 @@ pub async fn load_view_when_applied(
 }
 
 /// Waits until the leader has applied this configuration, and warns of the values that it refuses, and of the changed
-/// ones that `ALTER SYSTEM` overrides. The change is stored, so a late answer is not awaited.
+/// ones that `ALTER SYSTEM` overrides. True if it refuses a changed one. The change is stored, so a late answer is not awaited.
 pub async fn warn_unless_in_force(
     context: &Context<'_>,
     leader: &Member,
     config: &Map<String, Value>,
     is_changed: impl Fn(&str) -> bool,
-) {
+) -> bool {
     let ask = async {
         let hash = hash_of_masked(context, config).await;
         let (hash, by) = (hash.unwrap_or_else(|| config_hash::compute(config)), Deadline::in_ms(0));
@@ -98,7 +98,7 @@ pub async fn warn_unless_in_force(
         Some((profile, fetch_status(context, leader).await.ok()?.refused_settings))
     };
     let Ok(Some((profile, refusals))) = tokio::time::timeout(LONG_TIMEOUT, ask).await else {
-        return;
+        return false;
     };
     let (console, leader) = (context.console, &leader.name);
     for name in profile.altered.iter().filter(|name| is_changed(name)) {
@@ -106,12 +106,14 @@ pub async fn warn_unless_in_force(
             "ALTER SYSTEM overrides {name} on {leader}; run ALTER SYSTEM RESET {name} there, and reload"
         ));
     }
-    for name in profile.refused {
+    for name in &profile.refused {
         console.warn(format!("not in force on {leader}: PostgreSQL refuses the value of {name}"));
     }
-    for refusal in refusals {
+    for refusal in &refusals {
         console.warn(format!("not in force on {leader}: {refusal}"));
     }
+    let keys = refusals.iter().filter_map(|it| it.strip_prefix("postgresql.")?.split(':').next());
+    keys.chain(profile.refused.iter().map(String::as_str)).any(is_changed)
 }
 
 /// True if the member has answered, but without diagnostics.

@@ -61,7 +61,7 @@ async fn a_value_that_is_not_in_force_is_a_problem() {
     let cluster = start(2).await;
     let edit = async |cluster: &Cluster, change: &str, warning: &str| {
         let (code, said) = cluster.run_ctl(1, &format!("edit-config --force {change}")).await;
-        assert!(code == 0 && said.contains(warning), "{said}");
+        assert!(code == i32::from(!warning.is_empty()) && said.contains(warning), "{said}");
         assert_eq!(said.contains("not in force"), !warning.is_empty(), "{said}");
     };
     edit(&cluster, "-p session_preload_libraries=auto_explain", "").await;
@@ -69,6 +69,14 @@ async fn a_value_that_is_not_in_force_is_a_problem() {
     edit(&cluster, "-p auto_explain.log_min_duration=5sec", refusal).await;
     reports(&cluster, 1, "parameters", refusal).await;
     edit(&cluster, "-p auto_explain.log_min_duration=5s", "").await;
+    // PostgreSQL's view of the files has an error for each of these, and yet they are right.
+    edit(&cluster, "-p default_text_search_config=public.of_another_database", "").await;
+    edit(&cluster, "-p max_files_per_process=900", "").await;
+    let (code, said) = cluster.run_ctl(0, "restart hathi-test node1 --force").await;
+    assert_eq!(code, 0, "{said}");
+    edit(&cluster, "-p max_files_per_process=null", "").await;
+    let (code, said) = cluster.run_ctl(0, "restart hathi-test node1 --force").await;
+    assert_eq!(code, 0, "{said}");
     prints(&cluster, "health", 0, "is healthy").await;
 
     let rules = std::fs::read_to_string(cluster.nodes[0].data().join("pg_hba.conf")).unwrap();
