@@ -195,7 +195,7 @@ problem_kinds! {
     MemberGone = "member_gone", "the leader keeps WAL for it, and it cannot take over" =>
         gone_advice(),
     /// The last backup has failed, or one is overdue.
-    Backup = "backup", "a restore needs an older backup" =>
+    Backup = "backup", "a restore may be slow or impossible" =>
         "`hathi ctl backup --list` shows the errors; remove the cause, and run `hathi ctl backup`",
     /// Clients do not find the primary at the floating address, or would not after a failover.
     FloatingAddress = "floating_address", "clients may not find the primary" =>

@@ -25,6 +25,10 @@ const SIGNS_OF_DAMAGE: [&str; 11] = [
     "empty file",
 ];
 
+/// The same for a fetch of WAL. pgBackRest has one code for each failure, and names the cause in a further line.
+const UNPACKING_ERRORS: &str = "FormatError|ChecksumError|CryptoError|end-of-stream marker|CRC check failed|\
+                                Not a gzipped file|while decompressing|Invalid data stream";
+
 async fn note(repository: &Repository, backup: &Backup, subject: &str) -> Result<(), BackupError> {
     let action = ToolAction::NoteDamage { backup: &backup.name, subject };
     ask(repository, action, backup.major).await.map(drop)
@@ -80,11 +84,10 @@ pub(super) async fn note_of_recovery(
     let is_damaged = if word == "got" {
         failure.is_of_unreadable_wal()
     } else {
-        // The repository has just answered, and must do so again for the note.
         let line =
             repository.command(ToolAction::FetchSegment(&name), data_dir, Some(backup.major));
-        let fetched = run(shell(&line)?, "", READ_LIMIT).await;
-        fetched.is_err_and(|why| why.output.is_some())
+        let line = format!("{{ {line}; }} 2>&1 | grep -qE '{UNPACKING_ERRORS}'");
+        run(shell(&line)?, "", READ_LIMIT).await.is_ok()
     };
     if is_damaged { note(repository, backup, &format!("{name}-{stored}")).await } else { Ok(()) }
 }

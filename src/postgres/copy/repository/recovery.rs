@@ -5,12 +5,14 @@ use crate::bootstrap::restore::{prepare_recovery_access, prepare_restored, recov
 use crate::bootstrap::{isolation, recovery_log, restore_check};
 use chrono::{DateTime, Utc};
 use hathi_config::{Repository, ToolAction};
+use hathi_dcs::Lsn;
 use hathi_disk::on_disk;
 use hathi_model::restore::RestoreTarget;
 use hathi_postgres_data_dir::agent_files::{DYNAMIC_CONFIG_FILE, OF_INIT_FILE, RESTORE_DIR};
 use hathi_postgres_data_dir::atomic_files::{list_if_present, replace};
 use hathi_postgres_data_dir::restore_progress::{self, RestoreStep};
 use hathi_postgres_formats::file_bytes;
+use hathi_postgres_formats::wal_record::segment_name;
 use hathi_postgres_formats::{control_file, included_files, timeline_history};
 use hathi_postgres_settings::PostgresSettings;
 use hathi_postgres_settings::postgresql_conf::cleaned_auto_conf;
@@ -23,6 +25,15 @@ use std::process::Stdio;
 use std::time::Duration;
 use tokio::process::{Child, Command};
 
+/// The words with which PostgreSQL logs WAL that it has and cannot read.
+const BAD_RECORD: [&str; 6] = [
+    "invalid ",
+    "incorrect ",
+    "unexpected ",
+    "contrecord flag",
+    "out-of-sequence",
+    "different database",
+];
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The parameters that the replay needs as the original had them, beside those of the control file.
 const INHERITED: [&str; 8] = [
@@ -174,14 +185,26 @@ impl Recovery<'_> {
         {
             return Ok(());
         }
+        // A long record may begin several segments before the end of the archive, which then lacks its rest.
+        let last = Lsn(expected.0.saturating_sub(1));
+        let last = segment_name(self.range.timeline, last, backup.segment_bytes);
+        let log = self.read_log().await;
+        if log.contains(&format!("restored log file \"{last}\""))
+            && !BAD_RECORD.iter().any(|words| log.contains(words))
+        {
+            return Ok(());
+        }
         let what = format!("the WAL at {end} {UNREADABLE}, and the archive goes on to {expected}");
         Err(self.explain(what).await)
     }
 
-    async fn explain(&self, what: String) -> BackupError {
+    async fn read_log(&self) -> String {
         let log = self.settings.data_dir.join(RESTORE_DIR).join("log");
-        let text = on_disk(move || std::fs::read(log)).await.unwrap_or_default();
-        BackupError::with_output(what, &String::from_utf8_lossy(&text))
+        on_disk(move || file_bytes::read_lossy(log)).await.unwrap_or_default()
+    }
+
+    async fn explain(&self, what: String) -> BackupError {
+        BackupError::with_output(what, &self.read_log().await)
     }
 }
 

@@ -168,6 +168,15 @@ async fn damage_in_a_repository_is_found() {
     let segment = machines.archive_row(1).await;
     machines.archive_row(1).await;
     let file = format!("$(find {DIRECTORY} -name '{segment}-*')");
+    // Neither a file that is closed for a moment nor a record whose end is not archived yet is damage.
+    machines.run(1, &format!("chmod 0 {file}")).await;
+    machines.refuses(1, VERIFY, "cannot be fetched").await;
+    machines.run(1, &format!("chmod 640 {file}")).await;
+    machines.sql(1, "SELECT pg_logical_emit_message(true, 'long', repeat('x', 50000000))").await;
+    let is_archived = "SELECT count(*) FROM pg_ls_archive_statusdir() WHERE name LIKE '%.ready'";
+    machines.has(1, is_archived, "0").await;
+    machines.run(1, VERIFY).await;
+    assert!(!machines.run(1, LIST).await.contains("found damaged"));
     machines.run(1, &format!("cp {file} /tmp/intact; truncate -s 100 {file}")).await;
     let moment = machines.moment(1).await;
     machines.archive_row(1).await;
@@ -187,10 +196,10 @@ async fn damage_in_a_repository_is_found() {
     let segment = machines.archive_row(1).await;
     machines.archive_row(1).await;
     machines.run(1, &format!("find {DIRECTORY} -name '{segment}-*' -delete")).await;
+    machines.shows(1, LIST, &format!("then lacks {segment}")).await;
     for command in ["hathi ctl restore --force", VERIFY] {
         machines.refuses(1, command, &format!("lacks {segment}")).await;
     }
-    machines.shows(1, LIST, &format!("then lacks {segment}")).await;
     machines.shows(1, &repairs, "2").await;
 
     machines.run(1, &format!("truncate -s 1000 {DIRECTORY}/backup/main/latest/bundle/1")).await;
