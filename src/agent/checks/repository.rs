@@ -12,7 +12,7 @@ use hathi_model::operation::Operations;
 use hathi_model::problem::{Problem, ProblemKind};
 use hathi_postgres::ArchiveSample;
 use hathi_postgres::data_dir::blocking::run_blocking;
-use hathi_postgres::repository::{self, BackupError, Wanted};
+use hathi_postgres::repository::{self, BackupError, Depth, Wanted};
 use std::collections::VecDeque;
 
 /// Time in milliseconds between two listings of the repository, and the same after one that has failed.
@@ -78,7 +78,14 @@ async fn inspect(
 ) -> Result<(), BackupError> {
     let major = repository::major_of(&parts.postgres.settings()).await?;
     let wanted = Wanted::present(view, major);
-    let ranges = repository::survey(repository, &wanted).await?.ranges;
+    let ranges = repository::survey(
+        repository,
+        &wanted,
+        Depth::SinceBackup,
+        Operations::of(view).archive_gap,
+    )
+    .await?
+    .ranges;
     let first = ranges.iter().find(|it| ranges.last().is_some_and(|last| it.end == last.end));
     let restorable = first.zip(ranges.last()).map(|(first, last)| (first.backup.ended, last.until));
     parts.publisher.change_archive(|it| it.restorable = restorable);

@@ -18,7 +18,7 @@ use futures::future::try_join_all;
 use hathi_dcs::ClusterView;
 use hathi_model::backup::{self, BackupResult, BackupRun, Backups, CLAIM_EXPIRY_MS};
 use hathi_model::operation::{Operations, UpdateError};
-use hathi_postgres::repository::{self, BackupError, Survey, Wanted, format_time};
+use hathi_postgres::repository::{self, BackupError, Depth, Survey, Wanted, format_time};
 use serde_json::{Value, json};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -202,8 +202,9 @@ async fn list(
     let Some((repository, major, _)) = context.load_repository(cluster).await? else {
         return Ok(Outcome::Done);
     };
+    let gap = Operations::of(view).archive_gap;
     let Survey { ranges, damaged, unlisted } =
-        repository::survey(&repository, &Wanted::present(view, major)).await?;
+        repository::survey(&repository, &Wanted::present(view, major), Depth::Recent, gap).await?;
     if let Some(damage) = damaged.last().and_then(|it| it.describe_damage()) {
         console
             .print_line(format!("{damage}; damaged backups that are left out: {}", damaged.len()));

@@ -8,7 +8,7 @@
 mod tests;
 
 use super::catalog::{self, Backup, Catalog, Stored, ask, describe_unreadable, is_segment_size};
-use super::{BackupError, READ_LIMIT, Range, Wanted, run, shell};
+use super::{BackupError, Depth, READ_LIMIT, Range, Wanted, run, shell};
 use chrono::{DateTime, Utc};
 use hathi_config::{Repository, ToolAction};
 use hathi_dcs::{Lsn, Timeline};
@@ -82,7 +82,15 @@ impl<'a> Archive<'a> {
         repository: &'a Repository,
         wanted: &Wanted,
     ) -> Result<Option<Self>, BackupError> {
-        let mut catalog = Catalog::read(repository, wanted.major).await?;
+        Self::of(Catalog::read(repository, wanted.major).await?, repository, wanted).await
+    }
+
+    /// As [`Self::open`], with a catalog that has just been read.
+    pub async fn of(
+        mut catalog: Catalog,
+        repository: &'a Repository,
+        wanted: &Wanted,
+    ) -> Result<Option<Self>, BackupError> {
         let is_wanted = |it: &Backup| match (&wanted.backup, &wanted.system_id) {
             (Some(name), _) => it.name == *name,
             (None, id) => id.as_ref().is_none_or(|id| *id == it.system_id),
@@ -160,12 +168,21 @@ impl<'a> Archive<'a> {
         needed
     }
 
-    /// Returns the directories since the last backup, some before it, and the oldest, in which files expire.
-    pub fn surveyed_directories(&self) -> Vec<Directory> {
-        let recent = self.unlisted.iter().nth_back(RECENT_DIRECTORIES - 1).map_or(0, |it| it.0);
-        let from = self.backups.last().map_or(recent, |it| recent.min(high_of(it.start.0)));
-        let oldest = self.unlisted.first().map(|it| it.0);
-        self.unlisted.iter().filter(|it| it.0 >= from || Some(it.0) == oldest).copied().collect()
+    /// Returns the newest directories, the oldest, in which files expire, and that of the segment `gap`.
+    pub fn surveyed_directories(&self, depth: Depth, gap: Option<&str>) -> Vec<Directory> {
+        let newest = |count: usize| self.unlisted.iter().nth_back(count - 1).map_or(0, |it| it.0);
+        let since_backup = self.backups.last().map_or(u32::MAX, |it| high_of(it.start.0));
+        let earliest = match depth {
+            Depth::SinceBackup => 0,
+            Depth::Recent => newest(2 * RECENT_DIRECTORIES),
+        };
+        let gap = gap.map(WalFile::parse);
+        let from = since_backup.min(newest(RECENT_DIRECTORIES)).max(earliest);
+        let is_suspect = |high| {
+            self.unlisted.first().is_some_and(|it| it.0 == high)
+                || matches!(gap, Some(WalFile::Segment(_, at, _)) if at == high)
+        };
+        self.unlisted.iter().filter(|it| it.0 >= from || is_suspect(it.0)).copied().collect()
     }
 
     /// Returns the directories that were not listed yet, from one position to another.

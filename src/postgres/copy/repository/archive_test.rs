@@ -85,8 +85,21 @@ fn the_directories_that_are_listed_do_not_grow_with_the_archive() {
         });
         let listed = archive.add_directories(&directories.map(|it| WalFile::parse(&it)).collect());
         assert_eq!(Vec::from_iter(listed.iter().map(|it| (it.0, it.1.0))), needed, "{spans:?}");
-        assert_eq!(archive.surveyed_directories().len(), surveyed, "{spans:?}");
+        assert_eq!(
+            archive.surveyed_directories(Depth::SinceBackup, None).len(),
+            surveyed,
+            "{spans:?}"
+        );
     }
+}
+
+#[test]
+fn an_operator_does_not_wait_for_the_wal_of_an_old_backup() {
+    let mut archive = archive(&[2], "", &[]);
+    archive.unlisted.extend((0..5_000).map(|high| (high, Timeline(1))));
+    assert_eq!(archive.surveyed_directories(Depth::SinceBackup, None).len(), 5_000);
+    let recent = archive.surveyed_directories(Depth::Recent, Some("0000000100000007000000AA"));
+    assert!(recent.iter().map(|it| it.0).eq([0, 7].into_iter().chain(4_984..5_000)), "{recent:?}");
 }
 
 #[test]

@@ -16,10 +16,11 @@ mod restore_points;
 pub mod verification;
 
 pub use catalog::list_clusters;
-pub use ranges::{Range, Survey, Wanted, find_range, format_time, survey};
+pub use ranges::{Depth, Range, Survey, Wanted, find_range, format_time, survey};
 pub use recovery::{Recovered, restore_for_bootstrap};
 pub use restore_points::{SharedPoint, find_restore_point};
 
+use archive::Archive;
 use catalog::{Backup, Catalog, ask_json, items, list_destinations};
 use chrono::{TimeDelta, Utc};
 use hathi_config::{BackupTool, Repository, ToolAction, default_retention_days};
@@ -193,10 +194,11 @@ pub async fn take_backup(
         run(perform(ToolAction::Prepare)?, FAILED, NO_LIMIT).await?;
     }
     run(perform(ToolAction::Backup { is_full, retention_days })?, FAILED, NO_LIMIT).await?;
-    let mut after = Catalog::read(repository, major).await?.backups;
-    after.retain(|new| before.backups.iter().all(|old| old.name != new.name));
+    let after = Catalog::read(repository, major).await?;
     let new =
-        after.pop().ok_or("the backup tool has ended, and the repository has no new backup")?;
+        after.backups.iter().rfind(|new| before.backups.iter().all(|old| old.name != new.name));
+    let new =
+        new.cloned().ok_or("the backup tool has ended, and the repository has no new backup")?;
     if let Some(damage) = new.describe_damage() {
         let details = ask_json(repository, ToolAction::DescribeBackup(&new.name), major).await;
         let files = &details.unwrap_or_default()[0]["backup"][0]["error-list"];
@@ -206,17 +208,21 @@ pub async fn take_backup(
         );
         return Err(BackupError::with_output(what, &files));
     }
-    let (backup, timeline) = (Some(new.name), Some(new.timeline));
+    let (backup, timeline) = (Some(new.name.clone()), Some(new.timeline));
     let wanted = Wanted { major, backup, timeline, ..Wanted::default() };
-    let name = find_range(repository, &wanted).await?.backup.name;
+    let incomplete = || format!("the repository lacks files or WAL of the new backup {}", new.name);
+    let mut archive = Archive::of(after, repository, &wanted).await?.ok_or_else(incomplete)?;
+    archive.find_range(None).await?.ok_or_else(incomplete)?;
     // Without a backup the WAL in a further repository is of no use, and never expires.
     for further in destinations.iter().filter(|it| it.number != 1) {
         if further.last_backup.is_none_or(|it| Utc::now() - it > FURTHER_INTERVAL) {
             let failure = format!("{FAILED} for its repo{}", further.number);
-            run(perform(ToolAction::BackupTo(further.number))?, &failure, NO_LIMIT).await?;
+            let taken = run(perform(ToolAction::BackupTo(further.number))?, &failure, NO_LIMIT);
+            // Ours is good, and must not be repeated. The next one tries this again.
+            taken.await.unwrap_or_else(|why| tracing::warn!("{}", why.into_line()));
         }
     }
-    Ok(name)
+    Ok(new.name)
 }
 
 /// Returns the command for an action that needs the running server.

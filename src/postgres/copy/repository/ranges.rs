@@ -6,6 +6,7 @@ use super::catalog::Backup;
 use chrono::{DateTime, TimeDelta, Utc};
 use hathi_config::Repository;
 use hathi_dcs::{ClusterView, Lsn, Timeline};
+use hathi_model::archive::ArchiveGap;
 use hathi_model::cluster_history::ClusterHistory;
 use hathi_model::operation::Operations;
 use hathi_model::restore::RestoreTarget;
@@ -71,10 +72,10 @@ impl Range {
         match time {
             Some(time) if time - self.until < TimeDelta::seconds(1) => Ok(()),
             _ if self.has_later_wal || self.ends_at_gap(archived) => Err(format!(
-                "the archive {}, so the backup {} can be recovered only up to {until}: put that file back, name \
-                 an earlier --time, or give up the later commits with --accept-gap",
-                self.describe_gap(),
-                self.backup.name
+                "the archive {gap}, so the backup {name} can be recovered only up to its last commit before {until}: \
+                 put that file back, or give up the later commits: name that backup, with --accept-gap and no --time",
+                gap = self.describe_gap(),
+                name = self.backup.name
             )),
             Some(_) if !may_grow => {
                 Err(format!("the archive ends at {until}: leave --time out to restore all of it"))
@@ -138,15 +139,32 @@ pub struct Survey {
     pub unlisted: usize,
 }
 
-/// Looks at the whole repository, in a time that does not grow with its older WAL.
+/// The WAL whose files a survey lists.
+#[derive(Clone, Copy, Debug)]
+pub enum Depth {
+    /// All that the last backup needs, however long that takes.
+    SinceBackup,
+    /// As much as an operator would wait for.
+    Recent,
+}
+
+/// Looks at the whole repository, in a time that does not grow with its older WAL. The directory of the last `gap`
+/// that was found is always listed.
 ///
 /// # Errors
 /// The repository cannot be read.
-pub async fn survey(repository: &Repository, wanted: &Wanted) -> Result<Survey, BackupError> {
+pub async fn survey(
+    repository: &Repository,
+    wanted: &Wanted,
+    depth: Depth,
+    gap: Option<ArchiveGap>,
+) -> Result<Survey, BackupError> {
     let Some(mut archive) = Archive::open(repository, wanted).await? else {
         return Ok(Survey::default());
     };
-    archive.list(&archive.surveyed_directories()).await?;
+    archive
+        .list(&archive.surveyed_directories(depth, gap.as_ref().map(|it| it.first.as_str())))
+        .await?;
     let mut ranges = archive.follow_all();
     let damaged = ranges.extract_if(.., |it| it.backup.describe_damage().is_some());
     let damaged = damaged.map(|it| it.backup).collect();
