@@ -92,24 +92,13 @@ pub async fn run(
         match outcome {
             WriteOutcome::Stored => {
                 context.console.print_line("Configuration changed");
-                let patch = changes::patch(&before, &after);
-                if let Some((section, leader)) = patch.get("postgresql").zip(view.leader_member()) {
-                    let changed = || section["parameters"].as_object().into_iter().flatten();
-                    let is_changed = |name: &str| {
-                        section.get(name).is_some()
-                            || changed().any(|(it, _)| it.eq_ignore_ascii_case(name))
-                    };
-                    if applied_config::warn_unless_in_force(context, leader, &after, is_changed)
-                        .await
-                        && !arguments.yes_i_am_aware
-                    {
-                        report_result(context, true, after);
-                        return Err(CtlError::refused(
-                            "the change is stored and not in force: correct it",
-                        ));
-                    }
+                let is_refused = is_refused_by_leader(context, &view, &before, &after).await;
+                let outcome = report_result(context, true, after);
+                if is_refused && !arguments.yes_i_am_aware {
+                    let what = "the change is stored and not in force: correct it";
+                    return Err(CtlError::refused(what));
                 }
-                return Ok(report_result(context, true, after));
+                return Ok(outcome);
             }
             WriteOutcome::Unknown(error) => {
                 context.console.print_notice(format!(
@@ -126,6 +115,24 @@ pub async fn run(
             }
         }
     }
+}
+
+/// Warns of each changed value that the leader's PostgreSQL refuses, and returns whether there is one.
+async fn is_refused_by_leader(
+    context: &Context<'_>,
+    view: &ClusterView,
+    before: &Map<String, Value>,
+    after: &Map<String, Value>,
+) -> bool {
+    let patch = changes::patch(before, after);
+    let Some((section, leader)) = patch.get("postgresql").zip(view.leader_member()) else {
+        return false;
+    };
+    let changed = || section["parameters"].as_object().into_iter().flatten();
+    let is_changed = |name: &str| {
+        section.get(name).is_some() || changed().any(|(it, _)| it.eq_ignore_ascii_case(name))
+    };
+    applied_config::warn_unless_in_force(context, leader, after, is_changed).await
 }
 
 fn report_result(context: &Context<'_>, is_changed: bool, config: Map<String, Value>) -> Outcome {

@@ -65,7 +65,7 @@ async fn the_leader_goes_back_to_the_preferred_node() {
     has_marks(&cluster, 1, "first").await;
     cluster.tag(1, &json!({"failover_priority": 2})).await;
     leads(&cluster, 1).await;
-    cluster.logged(0, "it has a higher failover_priority, and has been healthy for 1 s").await;
+    cluster.logged(0, "it has a higher failover_priority, and it has been healthy for 1 s").await;
     key_has(&cluster, "history", "switchover").await;
     mark(&cluster, 1, "second").await;
     has_marks(&cluster, 0, "first second").await;

@@ -580,8 +580,11 @@ async fn changes_wait_while_the_dry_run_fails() {
 
     std::fs::rename(&aside, &wrapper).unwrap();
     eventually("the change is in force", async || {
-        problems().await.is_empty() && node.sql("SHOW deadlock_timeout").await == "7s"
+        !problems().await.contains("could not check")
+            && node.sql("SHOW deadlock_timeout").await == "7s"
     })
     .await;
+    let left = problems().await;
+    assert!(left.lines().count() == 1 && left.contains("timezone"), "{left}");
     assert!(!file().contains("Nowhere"), "{}", file());
 }

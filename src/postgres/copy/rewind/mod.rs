@@ -94,11 +94,22 @@ impl Rewinder {
                 unfinished = Some(rewind);
             }
         }
+        self.rewind_files(&settings, source, &address, unfinished).await
+    }
+
+    /// The part of a rewind that changes files. `unfinished`: the rewind that has begun to change them.
+    async fn rewind_files(
+        &self,
+        settings: &Arc<PostgresSettings>,
+        source: &Upstream,
+        address: &ServerAddress,
+        unfinished: Option<UnfinishedRewind>,
+    ) -> Result<(), PgError> {
         let login = settings.rewind_login();
         // A separate file, because the one for streaming must survive a failed rewind.
-        let passfile = passfile_for(&settings, "rewind");
-        self.config_files.write_passfile(&passfile, &address, login).await?;
-        let mut info = Conninfo::new(&address, login);
+        let passfile = passfile_for(settings, "rewind");
+        self.config_files.write_passfile(&passfile, address, login).await?;
+        let mut info = Conninfo::new(address, login);
         info.set("target_session_attrs", "read-write");
         let timeline = self.query_source_history(source, Deadline::in_ms(10_000)).await?.timeline;
         let rewind = UnfinishedRewind { source: source.name.clone(), timeline };
@@ -114,14 +125,14 @@ impl Rewinder {
         self.check_files(source).await?;
         self.data_dir.mark_rewind(&rewind).await?;
         let mut is_half_written = unfinished.is_some();
-        let result = self.run_rewind(&settings, &info, &passfile, &mut is_half_written).await;
+        let result = self.run_rewind(settings, &info, &passfile, &mut is_half_written).await;
         if result.is_ok() || !is_half_written {
             // Before the mark goes, because the next agent would take the source's files for the member's own.
-            self.copy_target.restore_own_files(&settings, PreservedFiles::restore).await?;
+            self.copy_target.restore_own_files(settings, PreservedFiles::restore).await?;
             self.data_dir.clear_rewind_mark().await?;
         }
         result?;
-        self.archiver.mark_replaced_done(&settings).await;
+        self.archiver.mark_replaced_done(settings).await;
         // The standby answers queries only after the next record, which an idle source would not write.
         request_wal_record(&self.server.settings(), source, Deadline::in_ms(3000)).await;
         Ok(())
