@@ -171,7 +171,9 @@ fn a_primary_without_replication_is_replaced() {
 fn a_standby_that_confirms_nothing_is_given_up() {
     on_machines(3, |network| async move {
         let parameters = json!({"parameters": {"wal_sender_timeout": 0}});
-        let dcs = json!({"synchronous_mode": true, "postgresql": parameters});
+        // The primary has one such timeout for two reloads and a write to the store, and is rightly replaced after it.
+        let dcs =
+            json!({"synchronous_mode": true, "fast_failover_timeout": 3, "postgresql": parameters});
         let test = start(network, dcs).await;
         let primary = test.cluster.nodes[test.primary].pg();
         let find = "SELECT application_name FROM pg_stat_replication WHERE sync_state = 'sync'";

@@ -313,8 +313,8 @@ async fn backups_work_with_the_settings_of_a_real_server() {
         "set -e; cd /tmp; PATH=/usr/lib/postgresql/15/bin:$PATH; initdb -N --no-locale --wal-segsize=32 old\n\
          pg_resetwal -l 00000001000000000000007F old; echo \"archive_command = '{tool} archive-push %p'\" >>old/postgresql.conf\n\
          pg_ctl -w -D old -l log -o --archive_mode=on start; {tool} stanza-create; {tool} --start-fast backup\n\
-         ls large/archive/main/15-1/*/000000010000000100000000.*.backup; psql -c 'CREATE TABLE orders AS SELECT 7'\n\
-         pg_ctl -w -D old stop\n"
+         psql -c 'CREATE TABLE orders AS SELECT 7'; pg_ctl -w -D old stop\n\
+         ls large/archive/main/15-1/*/000000010000000100000000.*.backup\n"
     );
     machines.write(2, "/tmp/script", &script).await;
     machines.run(2, "su postgres -c 'sh /tmp/script'").await;
