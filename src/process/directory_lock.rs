@@ -112,12 +112,12 @@ fn inherit_marks(command: &mut Command, data_dir: &Path, byte: i64) {
     unsafe { command.pre_exec(keep_open) };
 }
 
-/// True if the working directory of this process is known, and is not the one that the path names now.
+/// True if this process works in a data directory, also a removed one, and that is not the one that the path names now.
+/// A postmaster that has just been started is still in the directory of its parent.
 pub fn works_elsewhere(pid: i32, data_dir: &Path) -> bool {
-    match (std::fs::metadata(format!("/proc/{pid}/cwd")), data_dir.metadata()) {
-        (Ok(cwd), Ok(named)) => !is_same_file(&cwd, &named),
-        (Err(_), _) | (_, Err(_)) => false,
-    }
+    let cwd = PathBuf::from(format!("/proc/{pid}/cwd"));
+    let (Ok(own), Ok(named)) = (cwd.metadata(), data_dir.metadata()) else { return false };
+    !is_same_file(&own, &named) && (own.nlink() == 0 || cwd.join("PG_VERSION").exists())
 }
 
 fn is_same_file(one: &Metadata, other: &Metadata) -> bool {
@@ -224,6 +224,21 @@ mod tests {
             }
             std::thread::yield_now();
         }
+    }
+
+    #[test]
+    fn a_server_works_elsewhere_only_in_another_data_directory() {
+        let [named, other] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+        let mut server = Command::new("sleep").arg("600").current_dir(&other).spawn().unwrap();
+        let pid = server.id().cast_signed();
+        let before_it_enters = works_elsewhere(pid, named.path());
+        std::fs::write(other.path().join("PG_VERSION"), "17").unwrap();
+        let [in_other, in_own] = [&named, &other].map(|it| works_elsewhere(pid, it.path()));
+        other.close().unwrap();
+        let in_removed = works_elsewhere(pid, named.path());
+        server.kill().unwrap();
+        server.wait().unwrap();
+        assert_eq!([before_it_enters, in_other, in_own, in_removed], [false, true, false, true]);
     }
 
     /// The lock holds before the directory exists, and while it is exchanged.

@@ -224,8 +224,7 @@ impl Observer {
         }
     }
 
-    /// True if `data_dir` names other data than those of this postmaster, after a mount or a rename. A postmaster that
-    /// a task has just started may not have entered its directory yet.
+    /// True if `data_dir` names other data than those of this postmaster, after a mount or a rename.
     async fn is_displaced(
         &self,
         postmaster: &Postmaster,
