@@ -10,6 +10,7 @@
 mod archive;
 mod catalog;
 mod damage;
+mod private_copy;
 mod ranges;
 mod recovery;
 mod restore_points;

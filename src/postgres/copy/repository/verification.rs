@@ -1,15 +1,14 @@
 //! Proves the latest backup by restoring it beside the running server.
 
-use super::recovery::Recovery;
+use super::private_copy::PrivateCopy;
 use super::{BackupError, NO_LIMIT, Range, Wanted, damage, quote, run, shell};
 use crate::bootstrap::restore::recovery_state;
 use crate::bootstrap::{isolation, restore_check};
-use hathi_config::{Repository, ToolAction, VerifySettings};
+use hathi_config::{Repository, VerifySettings};
 use hathi_dcs::{Deadline, boottime};
 use hathi_disk::on_disk;
 use hathi_model::backup::Verified;
 use hathi_postgres_data_dir::agent_files::RESTORE_DIR;
-use hathi_postgres_data_dir::atomic_files::list_if_present;
 use hathi_postgres_data_dir::disk_space;
 use hathi_postgres_settings::PostgresSettings;
 use rustix::process::Signal;
@@ -20,12 +19,8 @@ use std::time::Duration;
 
 /// The most WAL that the recovery is expected to keep: the default of `max_wal_size`.
 const WAL_BYTES: u64 = 1 << 30;
-const ROOM_INTERVAL: Duration = Duration::from_millis(250);
 /// Time limit in milliseconds for `backup.verify_query`.
 const QUERY_LIMIT_MS: u64 = 3_600_000;
-/// Puts a shell and its children last for the processor and the disk, and first for the kernel's killer.
-const LOW_PRIORITY: &str = "{ renice -n 19 -p $$; ionice -c 3 -p $$; echo 1000 >/proc/$$/oom_score_adj; } \
-                            >/dev/null 2>&1; unset PG_OOM_ADJUST_FILE; ";
 
 /// Returns the directory in which this member verifies. All in it belongs to the verification.
 pub fn directory(settings: &PostgresSettings, verify: &VerifySettings) -> PathBuf {
@@ -106,55 +101,26 @@ pub async fn verify(
     live: &PostgresSettings,
     verify: &VerifySettings,
 ) -> Result<Verified, BackupError> {
-    let watch_room = async {
-        loop {
-            tokio::time::sleep(ROOM_INTERVAL).await;
-            let place = directory(live, verify);
-            if let Some(left) =
-                on_disk(move || disk_space::measure(&place)).await?.describe_shortage()
-            {
-                return Err(format!("it was ended, because its disk had only {left}").into());
-            }
-        }
-    };
+    let copy = PrivateCopy::new(repository, range, live, directory(live, verify));
     tokio::select! {
-        verified = restore_and_check(repository, range, live, verify) => verified,
-        full = watch_room => full,
+        verified = restore_and_check(&copy, verify) => verified,
+        full = copy.watch_room() => full,
     }
 }
 
 async fn restore_and_check(
-    repository: &Repository,
-    range: &Range,
-    live: &PostgresSettings,
+    copy: &PrivateCopy<'_>,
     verify: &VerifySettings,
 ) -> Result<Verified, BackupError> {
-    let (directory, began, backup) = (directory(live, verify), boottime(), &range.backup);
-    let settings = &PostgresSettings { data_dir: directory.join("data"), ..live.clone() };
-    // A restore of pgBackRest would lock the stanza, and empty the queue of the running server.
-    let preamble = &format!(
-        "{LOW_PRIORITY}export PGBACKREST_LOCK_PATH={0} PGBACKREST_SPOOL_PATH={0}; ",
-        quote(&directory)
-    );
-    let command = |action| repository.command(action, &settings.data_dir, Some(backup.major));
-    let moved_to = directory.join("tablespaces");
-    let tablespaces = Some((backup.tablespaces.as_slice(), moved_to.as_path()));
-    let restore = command(ToolAction::Restore { backup: &backup.name, tablespaces });
-    let restored = run(shell(&format!("{preamble}{restore}"))?, "the restore has failed", NO_LIMIT);
+    let PrivateCopy { repository, range, settings, preamble, .. } = copy;
+    let (began, backup) = (boottime(), &range.backup);
     let warn = |why: BackupError| tracing::warn!("damage cannot be noted: {}", why.into_line());
-    if let Err(why) = restored.await {
+    if let Err(why) = copy.restore().await {
         damage::note_of_restore(repository, backup, &why).await.unwrap_or_else(warn);
         return Err(why);
     }
-    let (place, live_dir) = (directory.clone(), live.data_dir.clone());
-    on_disk(move || confine(&place, &live_dir)).await?;
-    let fetch = damage::restore_command(&command(ToolAction::FetchWal), &range.next);
-    let small = ["--shared_buffers=128MB", "--huge_pages=off", "--max_wal_size=1GB"];
-    let options = small.into_iter().chain((backup.major >= 17).then_some("--event_triggers=off"));
-    let options = options.map(String::from).chain([format!("--restore_command={fetch}")]).collect();
-    let configuration = vec![live.config_file(), live.data_dir.join("postgresql.auto.conf")];
-    let recovery = Recovery { settings, range, target: None, configuration, options, preamble };
-    let recovered = recovery.run().await;
+    copy.confine("take a backup first").await?;
+    let recovered = copy.recover(None).await;
     if let Err(why) = &recovered {
         let wanted = Wanted::of_range(range);
         damage::note_of_recovery(repository, &wanted, &settings.data_dir, why)
@@ -164,7 +130,7 @@ async fn restore_and_check(
     let _server = recovered?;
     let restore_seconds = boottime().since(began).div_ceil(1_000);
 
-    let database = verify.database.as_ref().unwrap_or(&live.database);
+    let database = verify.database.as_ref().unwrap_or(&settings.database);
     isolation::prepare_checks(settings, &recovery_state(settings, database).await?.0).await?;
     let (session, _) = recovery_state(settings, database).await?;
     let last_commit = restore_check::read_last_commit(&session).await;
@@ -196,30 +162,4 @@ async fn run_amcheck(settings: &PostgresSettings, preamble: &str) -> Result<(), 
     command.envs(settings.superuser.username.as_ref().map(|name| ("PGUSER", name)));
     command.env("PGOPTIONS", settings.local_target(0).options);
     run(command, "pg_amcheck has failed", NO_LIMIT).await.map(drop)
-}
-
-/// Makes sure that the recovery writes only below `directory`. Blocks on the disk.
-fn confine(directory: &Path, live_dir: &Path) -> io::Result<()> {
-    let (data_dir, directory) = (directory.join("data"), directory.canonicalize()?);
-    // The first would set the links back, and the second may name any file of the running server.
-    hathi_disk::remove(&data_dir.join("tablespace_map"))?;
-    hathi_disk::remove(&data_dir.join("postgresql.auto.conf"))?;
-    // The replay of CREATE TABLESPACE uses the path in the WAL, where the running server has its files.
-    for link in list_if_present(&live_dir.join("pg_tblspc"))? {
-        if !data_dir.join("pg_tblspc").join(link.file_name()).exists() {
-            let why = "a tablespace is newer than the backup, and cannot be restored beside the server: take a backup first";
-            return Err(io::Error::other(why));
-        }
-    }
-    for entry in
-        list_if_present(&data_dir)?.iter().chain(&list_if_present(&data_dir.join("pg_tblspc"))?)
-    {
-        if entry.path().canonicalize().is_ok_and(|it| it.is_dir() && !it.starts_with(&directory)) {
-            let name = entry.file_name();
-            return Err(io::Error::other(format!(
-                "the backup's link {name:?} leads out of its directory"
-            )));
-        }
-    }
-    Ok(())
 }
