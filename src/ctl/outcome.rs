@@ -11,7 +11,7 @@ pub enum Outcome {
     Failed,
     /// The result is unknown: the answer did not arrive in time.
     Unknown,
-    /// The finding of a command for monitoring, which documents its codes.
+    /// The finding of a command for monitoring, which documents its codes; or the code of the operator's program.
     Finding(u8),
 }
 

@@ -193,7 +193,9 @@ impl BackupService {
     }
 
     async fn remove_verification(&self, section: &BackupSection) {
-        let directory = verification::directory(&self.postgres.settings(), &section.verify);
+        let settings = self.postgres.settings();
+        repository::temporary_copy::remove_abandoned(&settings, &section.verify).await;
+        let directory = verification::directory(&settings, &section.verify);
         if let Err(why) = verification::remove(directory).await {
             tracing::warn!("the data of a verification were not deleted: {why}");
         }

@@ -30,6 +30,7 @@ mod topology;
 mod upgrade;
 mod version;
 mod wait;
+mod with_backup;
 
 use crate::CtlFiles;
 use crate::connection::{Cluster, Context};
@@ -84,6 +85,8 @@ pub enum CtlCommand {
     Backup(backup::BackupArguments),
     /// Restore the whole cluster to a point in time
     Restore(restore::RestoreArguments),
+    /// Run psql, pg_dump or another program on a temporary copy of the data at a point in time
+    WithBackup(with_backup::WithBackupArguments),
     /// Upgrade the cluster to another major version of PostgreSQL
     Upgrade(upgrade::UpgradeArguments),
     /// Give all nodes new passwords for PostgreSQL's roles, the REST API and the embedded store
@@ -122,6 +125,7 @@ impl CtlCommand {
         match self {
             Self::Completions(_) | Self::ManPages(_) => return None,
             Self::Doctor(_) | Self::Backup(_) | Self::Restore(_) => files.runs_postgres = true,
+            Self::WithBackup(_) => files.runs_postgres = true,
             Self::EditConfig(arguments) => {
                 files.runs_postgres = true;
                 files
@@ -187,6 +191,7 @@ impl CtlCommand {
             Self::Remove(arguments) => remove::run(context, arguments).await,
             Self::Backup(arguments) => backup::run(context, arguments).await,
             Self::Restore(arguments) => restore::run(context, arguments).await,
+            Self::WithBackup(arguments) => with_backup::run(context, arguments).await,
             Self::Upgrade(arguments) => upgrade::run(context, arguments).await,
             Self::ChangePasswords(arguments) => {
                 rotation::run(context, arguments, RotationKind::Passwords).await

@@ -55,7 +55,7 @@ pub struct RestoreArguments {
     force: bool,
 }
 
-fn parse_backup(text: &str) -> Result<String, &'static str> {
+pub(super) fn parse_backup(text: &str) -> Result<String, &'static str> {
     is_plain_word(text).then(|| text.to_owned()).ok_or("use letters, digits and _ - . :")
 }
 
@@ -160,7 +160,7 @@ fn check_cluster(view: &ClusterView) -> Result<(), String> {
 }
 
 /// Makes the record of a new restore.
-fn new_restore(
+pub(super) fn new_restore(
     id: String,
     view: &ClusterView,
     member: Option<&str>,

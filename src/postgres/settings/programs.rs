@@ -105,6 +105,15 @@ fn find_with_hints(major: u32, configured: Option<&Path>, hints: &[PathBuf]) -> 
     find(major, &[configured.map(Path::to_owned)].into_iter().chain(hints).collect::<Vec<_>>())
 }
 
+/// Returns the directory of the programs of a version that the cluster has had.
+pub fn of_major(
+    settings: &PostgresSettings,
+    operations: &Operations,
+    major: u32,
+) -> Option<PathBuf> {
+    find_with_hints(major, settings.bin_dir.as_deref(), &hints(settings, operations))
+}
+
 /// Returns the directory of the programs of the `wanted` version, or else for the data directory as it is now. It is
 /// `configured`, unless the cluster was upgraded by `hathi ctl upgrade` and `configured` has another version.
 pub(crate) fn for_data(

@@ -62,6 +62,15 @@ pub(super) fn restore_command(fetch: &str, next: &str) -> String {
     )
 }
 
+fn read_fetches(data_dir: &Path) -> String {
+    std::fs::read_to_string(data_dir.join(RESTORE_DIR).join("fetches")).unwrap_or_default()
+}
+
+/// Returns how often [`restore_command`] has fetched a segment. Blocks on the disk.
+pub(super) fn count_fetched(data_dir: &Path) -> u64 {
+    read_fetches(data_dir).matches("got").count() as u64
+}
+
 /// Notes the last segment that a recovery with [`restore_command`] has asked for, if that is the cause of its failure.
 pub(super) async fn note_of_recovery(
     repository: &Repository,
@@ -69,8 +78,8 @@ pub(super) async fn note_of_recovery(
     data_dir: &Path,
     failure: &BackupError,
 ) -> Result<(), BackupError> {
-    let file = data_dir.join(RESTORE_DIR).join("fetches");
-    let account = on_disk(move || Ok(std::fs::read_to_string(file).unwrap_or_default())).await?;
+    let place = data_dir.to_owned();
+    let account = on_disk(move || Ok(read_fetches(&place))).await?;
     let Some((place, word)) = account.lines().max().and_then(|it| it.split_once(' ')) else {
         return Ok(());
     };

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!  catalog + archive ──► Range ──► a new standby, a restore of the cluster
-//!     ▲                    └─► recovery, by a private server ──► a verification, `init --from-backup`
+//!     ▲                    └─► recovery, by a private server ──► a verification, a temporary copy, `init --from-backup`
 //!     └───────────────────────────── notes about damage ◄────────────┘
 //! ```
 //! Nothing here has state, or needs an agent. A future that is dropped ends its processes.
@@ -14,6 +14,7 @@ mod private_copy;
 mod ranges;
 mod recovery;
 mod restore_points;
+pub mod temporary_copy;
 pub mod verification;
 
 pub use catalog::list_clusters;

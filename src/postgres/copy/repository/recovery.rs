@@ -82,6 +82,10 @@ pub(super) struct Recovery<'a> {
 pub(super) struct PrivateServer(Child);
 
 impl PrivateServer {
+    pub fn id(&self) -> Option<u32> {
+        self.0.id()
+    }
+
     fn signal(&self, signal: Signal) {
         // A child that has not been waited for keeps its number, so the call cannot fail.
         let pid = self.0.id().and_then(|id| Pid::from_raw(id.cast_signed()));

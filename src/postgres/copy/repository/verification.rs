@@ -22,10 +22,15 @@ const WAL_BYTES: u64 = 1 << 30;
 /// Time limit in milliseconds for `backup.verify_query`.
 const QUERY_LIMIT_MS: u64 = 3_600_000;
 
+/// Returns the directory below which this member restores copies.
+pub(super) fn parent<'a>(settings: &'a PostgresSettings, verify: &'a VerifySettings) -> &'a Path {
+    verify.directory.as_deref().unwrap_or(hathi_disk::parent(&settings.data_dir))
+}
+
 /// Returns the directory in which this member verifies. All in it belongs to the verification.
 pub fn directory(settings: &PostgresSettings, verify: &VerifySettings) -> PathBuf {
-    let parent = verify.directory.as_deref().unwrap_or(hathi_disk::parent(&settings.data_dir));
-    parent.join(format!("hathi-verification.{}.{}", settings.port, settings.name.slot_name()))
+    let name = format!("hathi-verification.{}.{}", settings.port, settings.name.slot_name());
+    parent(settings, verify).join(name)
 }
 
 /// Stops what still runs in such a directory, and deletes it. It follows no link.

@@ -26,7 +26,7 @@ impl Machines {
     }
 
     /// Inserts a row, and returns the name of its segment when that is archived.
-    async fn archive_row(&self, n: usize) -> String {
+    pub(super) async fn archive_row(&self, n: usize) -> String {
         self.sql(n, "INSERT INTO orders VALUES (8)").await;
         let switch = "su - postgres -c 'psql -Atc \"SELECT pg_walfile_name(pg_switch_wal() - 1)\"'";
         let segment = self.run(n, switch).await.trim().to_owned();
@@ -36,11 +36,11 @@ impl Machines {
     }
 
     /// Returns a time in a later second than the end of the last backup.
-    async fn moment(&self, n: usize) -> String {
+    pub(super) async fn moment(&self, n: usize) -> String {
         self.run(n, "sleep 1; date -u +%FT%T.%6N+00:00").await.trim().to_owned()
     }
 
-    async fn with_one_node() -> Self {
+    pub(super) async fn with_one_node() -> Self {
         let mut machines = Self::new();
         machines.boot(1);
         machines.run(1, &format!("{INIT} --yes --address 10.0.0.1 --backup {DIRECTORY}")).await;
@@ -108,11 +108,14 @@ async fn backups_a_restore_and_a_copy() {
     machines.sql(1, "CREATE TABLE later ()").await;
     let moment = machines.moment(1).await;
     machines.sql(1, "DROP TABLE orders").await;
+    let dropped = machines.moment(1).await;
     let mut page = Runbook::open("restore.md");
     let [restore] = steps(&mut page, "1. Run the restore");
     machines.type_block(2, &restore.with("2026-08-01T12:00:00+00:00", &moment)).await;
     machines.shows(2, "hathi ctl backup --list | grep 'restore or upgrade'", "succeeded").await;
     machines.follow(&mut page, "2. Check the result", &[2]).await;
+    // That time is on the timeline that the restore has ended.
+    assert_eq!(machines.ask_copy(3, &dropped, "SELECT to_regclass('orders') IS NULL").await, "t");
     machines.follow(&mut page, "3. Take a new backup", &[1]).await;
     machines.follow(&mut page, "4. Delete the old data", &ALL).await;
 
@@ -384,7 +387,11 @@ async fn live_on_s3(tool: &str, newest: bool) -> Machines {
     machines.make_cluster(&format!("--backup {BUCKET} --backup-tool {tool}")).await;
     let mut init = INIT.to_owned();
     if newest {
-        machines.run(1, "hathi ctl backup; hathi ctl upgrade --to 17 --force").await;
+        machines.run(1, "hathi ctl backup").await;
+        let before = machines.moment(1).await;
+        machines.run(1, "hathi ctl upgrade --to 17 --force").await;
+        let version = machines.ask_copy(2, &before, "SHOW server_version_num").await;
+        assert!(version.starts_with("15"), "{version}");
         init = init.replace("15", "17");
     }
     machines.run(1, "hathi ctl backup").await;
@@ -402,6 +409,7 @@ async fn live_on_s3(tool: &str, newest: bool) -> Machines {
     let moment = machines.moment(2).await;
     machines.archive_row(leader).await;
     machines.run(2, "hathi ctl backup --verify").await;
+    assert_eq!(machines.ask_copy(5 - leader, &moment, COUNT).await, "3");
 
     (2..=3).for_each(|n| machines.destroy(n));
     let from =

@@ -10,6 +10,7 @@ mod generated;
 mod machines;
 mod set_up;
 mod soak;
+mod table;
 mod waiting_clients;
 
 use super::book::{Block, Runbook};
@@ -68,6 +69,7 @@ fn each_page_has_a_test() {
         include_str!("everyday.rs"),
         include_str!("backups.rs"),
         include_str!("citus.rs"),
+        include_str!("table.rs"),
     ]
     .concat();
     for title in ["Tutorial", "How to set up a cluster", "How to run a cluster"] {
