@@ -5,7 +5,7 @@
 
 use crate::named_files::{NamedFiles, is_users, list, resolve};
 use hathi_postgres_data_dir::agent_files::LAST_START_FILE;
-use hathi_postgres_data_dir::atomic_files::{replace, replace_if_changed};
+use hathi_postgres_data_dir::atomic_files::{create_directory, replace, replace_if_changed};
 use hathi_postgres_data_dir::{kept_dir, major_version, replaced_data, unfinished_rewind};
 use hathi_postgres_settings::PostgresSettings;
 use hathi_postgres_settings::last_start::{AccessFile, record_file};
@@ -13,7 +13,7 @@ use hathi_postgres_settings::postgresql_conf::is_generated;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::io;
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt, symlink};
+use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 
 /// A larger file is no configuration, but a log that a command names.
@@ -159,11 +159,6 @@ fn read_files(data_dir: &Path, paths: impl IntoIterator<Item = PathBuf>) -> File
         }
     }
     files
-}
-
-fn create_directory(directory: &Path) -> io::Result<()> {
-    let created = std::fs::DirBuilder::new().recursive(true).mode(0o700).create(directory);
-    created.map_err(hathi_disk::with_path(directory))
 }
 
 fn write_files(files: &Files) -> io::Result<()> {

@@ -4,7 +4,7 @@ use hathi_disk::with_path;
 use hathi_process::private_file;
 use std::fs::File;
 use std::io::{self, Read, Write};
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 /// True if the group may read the files. PostgreSQL decides that by the mode of its data directory.
@@ -54,6 +54,19 @@ pub fn replace_secret(path: &Path, content: &[u8]) -> io::Result<()> {
             overwrite(file.map_err(with_path(path))?, content)
         }
         result => result,
+    }
+}
+
+/// Makes a directory and its parents, for the agent's user alone.
+pub fn create_directory(path: &Path) -> io::Result<()> {
+    std::fs::DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(with_path(path))
+}
+
+/// Removes a directory with its content, if it exists. It follows no link.
+pub fn remove_directory(path: &Path) -> io::Result<()> {
+    match fs_err::remove_dir_all(path) {
+        Err(why) if why.kind() == io::ErrorKind::NotFound => Ok(()),
+        removed => removed,
     }
 }
 

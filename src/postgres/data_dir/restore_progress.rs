@@ -1,7 +1,7 @@
 //! Records in the data directory how far the bootstrap of a restored backup has come.
 
 use crate::agent_files::RESTORE_DIR;
-use crate::atomic_files::replace;
+use crate::atomic_files::{remove_directory, replace};
 use hathi_disk::remove;
 use std::io;
 use std::os::unix::fs::DirBuilderExt;
@@ -70,10 +70,7 @@ pub fn record(data_dir: &Path, step: RestoreStep) -> io::Result<()> {
 
 /// Removes the record of the bootstrap, because it is finished.
 pub fn remove_record(data_dir: &Path) -> io::Result<()> {
-    match std::fs::remove_dir_all(data_dir.join(RESTORE_DIR)) {
-        Err(why) if why.kind() != io::ErrorKind::NotFound => Err(why),
-        Ok(()) | Err(_) => Ok(()),
-    }
+    remove_directory(&data_dir.join(RESTORE_DIR))
 }
 
 #[cfg(test)]

@@ -4,12 +4,12 @@
 //! After the decision those data can never run again, because they share their files with the new ones. But they occupy
 //! the usual place of the WAL and a part of each tablespace, which a new copy or a restored backup needs.
 
-use crate::atomic_files::{linked_directories, list_if_present};
+use crate::atomic_files::{linked_directories, list_if_present, remove_directory};
 use crate::major_version;
 use crate::old_data::with_suffix;
 use hathi_model::operation::Operations;
 use hathi_model::restore::is_plain_word;
-use std::io::{self, ErrorKind};
+use std::io;
 use std::path::{Path, PathBuf};
 
 /// Returns the place of the old version's data in the upgrade with this id.
@@ -54,12 +54,5 @@ pub fn make_room(data_dir: &Path, operations: &Operations) {
             ),
             Err(why) => tracing::warn!("{old} is not removed: {why}"),
         }
-    }
-}
-
-fn remove_directory(path: &Path) -> io::Result<()> {
-    match fs_err::remove_dir_all(path) {
-        Err(why) if why.kind() != ErrorKind::NotFound => Err(why),
-        Ok(()) | Err(_) => Ok(()),
     }
 }

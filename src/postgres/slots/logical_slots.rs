@@ -9,6 +9,7 @@ use hathi_dcs::{Deadline, Millis, boottime};
 use hathi_model::slots::{RowRelease, SlotFiles, UnprovenSlots, UnsyncedSlots, WantedLogicalSlot};
 use hathi_model::upstream::Upstream;
 use hathi_pgclient::session::{ConnectTarget, Session, SqlError, literal};
+use hathi_postgres_data_dir::atomic_files::{remove_directory, replace};
 use hathi_postgres_server::sql::monitoring::{is_left_to_postgresql, lost};
 use hathi_postgres_server::sql::remote::{connect_to_member, decode_hex, literal_list};
 use hathi_postgres_server::state::ServerState;
@@ -221,17 +222,12 @@ pub fn slot_files_query(server: &ServerState, names: &[String]) -> String {
 pub fn write_slot(data_dir: &Path, name: &str, state: &[u8]) -> std::io::Result<()> {
     let slots = data_dir.join("pg_replslot");
     let (temporary, slot_dir) = (slots.join(format!("{name}.tmp")), slots.join(name));
-    for old in [&temporary, &slot_dir] {
-        match std::fs::remove_dir_all(old) {
-            Ok(()) => {}
-            Err(why) if why.kind() == std::io::ErrorKind::NotFound => {}
-            Err(why) => return Err(why),
-        }
-    }
+    remove_directory(&temporary)?;
+    remove_directory(&slot_dir)?;
     let mode = std::fs::metadata(&slots)?.permissions().mode() & 0o777;
     std::fs::DirBuilder::new().mode(mode).create(&temporary)?;
     std::fs::set_permissions(&temporary, std::fs::Permissions::from_mode(mode))?;
-    hathi_postgres_data_dir::atomic_files::replace(&temporary.join("state"), state, mode & 0o666)?;
+    replace(&temporary.join("state"), state, mode & 0o666)?;
     std::fs::rename(&temporary, &slot_dir)?;
     hathi_disk::sync(&slots)
 }

@@ -315,7 +315,7 @@ fn link_relations(links: &[Link], old_dir: &Path, new_dir: &Path) -> io::Result<
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::local::layout::create_directory;
+    use hathi_postgres::data_dir::atomic_files::create_directory;
 
     fn write(data_dir: &Path, files: &[(&str, &str)]) {
         for (path, content) in files {

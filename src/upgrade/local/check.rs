@@ -3,7 +3,7 @@
 //! Each obstacle would fail only after the stop, or lose something without a message. Only the new server knows what it
 //! accepts, so it is started. `pg_upgrade --check` passes in cases in which the run fails, so the leader rehearses.
 
-use crate::local::layout::{Layout, remove_directory};
+use crate::local::layout::Layout;
 use crate::local::programs::{Programs, end_processes};
 use crate::local::{
     LocalUpgrader, QUERY_LIMIT_MS, column, free_space, indexes, reports, schema_only_copy,
@@ -13,6 +13,7 @@ use hathi_disk::on_disk;
 use hathi_model::upgrade::{Upgrade, UpgradeCheck};
 use hathi_pgclient::session::literal;
 use hathi_postgres::PostgresSettings;
+use hathi_postgres::data_dir::atomic_files::remove_directory;
 use hathi_postgres::data_dir::major_version;
 use hathi_postgres::subprocess::CancelSwitch;
 use std::collections::BTreeSet;

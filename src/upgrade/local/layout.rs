@@ -12,7 +12,9 @@
 //! `DATA` is the old data if `DATA.old-ID` does not exist, and is never the old data if it does.
 
 use hathi_disk::{remove, rename, sync_parent, with_path};
-use hathi_postgres::data_dir::atomic_files::{ensure_writable, remove_tree, replace};
+use hathi_postgres::data_dir::atomic_files::{
+    create_directory, ensure_writable, remove_directory, remove_tree, replace,
+};
 use hathi_postgres::data_dir::{
     CLUSTER_ENTRIES, major_version, mounts, old_data, upgraded_data, wal_link,
 };
@@ -53,18 +55,6 @@ pub fn entries(directory: &Path) -> io::Result<Vec<(String, PathBuf)>> {
     }
     all.sort();
     Ok(all)
-}
-
-pub fn remove_directory(path: &Path) -> io::Result<()> {
-    match fs_err::remove_dir_all(path) {
-        Err(why) if why.kind() != ErrorKind::NotFound => Err(why),
-        Ok(()) | Err(_) => Ok(()),
-    }
-}
-
-/// Makes a directory and its parents, for the agent's user alone.
-pub fn create_directory(path: &Path) -> io::Result<()> {
-    fs::DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(with_path(path))
 }
 
 /// Returns the tablespaces of a data directory, each as its OID and its real directory.

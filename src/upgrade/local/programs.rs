@@ -4,7 +4,7 @@
 //! the new control file is above those that the standbys have.
 
 use crate::local::bundle::{self, OldFiles};
-use crate::local::layout::{copy_own_files, create_directory};
+use crate::local::layout::copy_own_files;
 use crate::local::reports;
 use crate::local::{LocalUpgrader, QUERY_LIMIT_MS, WORK_LIMIT_MS};
 use hathi_dcs::Deadline;
@@ -14,6 +14,7 @@ use hathi_pgclient::Login;
 use hathi_pgclient::session::{ConnectTarget, SESSION_OPTIONS, Session};
 use hathi_postgres::PostgresSettings;
 use hathi_postgres::data_dir::agent_files::PROGRAMS_FILE;
+use hathi_postgres::data_dir::atomic_files::create_directory;
 use hathi_postgres::data_dir::major_version;
 use hathi_postgres::data_dir::orphaned_processes;
 use hathi_postgres::probes;

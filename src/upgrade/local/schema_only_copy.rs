@@ -4,10 +4,11 @@
 //! as long on this copy as on the real data, and fails for the same reasons.
 
 use crate::local::bundle::{split_relation, walk};
-use crate::local::layout::{copy_own_files, create_directory, entries};
+use crate::local::layout::{copy_own_files, entries};
 use crate::local::{LocalUpgrader, QUERY_LIMIT_MS, WORK_LIMIT_MS, column};
 use hathi_dcs::Deadline;
 use hathi_disk::on_disk;
+use hathi_postgres::data_dir::atomic_files::create_directory;
 use std::collections::HashSet;
 use std::fs::{self, File};
 use std::io;

@@ -9,6 +9,7 @@ use hathi_dcs::{Deadline, boottime};
 use hathi_disk::on_disk;
 use hathi_model::backup::Verified;
 use hathi_postgres_data_dir::agent_files::RESTORE_DIR;
+use hathi_postgres_data_dir::atomic_files::remove_directory;
 use hathi_postgres_data_dir::disk_space;
 use hathi_postgres_settings::PostgresSettings;
 use rustix::process::Signal;
@@ -40,10 +41,7 @@ pub fn directory(settings: &PostgresSettings, verify: &VerifySettings) -> PathBu
 pub async fn remove(directory: PathBuf) -> Result<(), String> {
     on_disk(move || {
         stop_server(&directory.join("data"));
-        match fs_err::remove_dir_all(directory) {
-            Err(why) if why.kind() == io::ErrorKind::NotFound => Ok(()),
-            removed => removed,
-        }
+        remove_directory(&directory)
     })
     .await
 }
