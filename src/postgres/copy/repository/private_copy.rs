@@ -14,9 +14,9 @@ use std::time::Duration;
 pub(super) const NEW_TABLESPACE: &str =
     "a tablespace is newer than the backup, and cannot be restored beside the server";
 const ROOM_INTERVAL: Duration = Duration::from_millis(250);
-/// Puts a shell and its children last for the processor and the disk, and first for the kernel's killer.
-const LOW_PRIORITY: &str = "{ renice -n 19 -p $$; ionice -c 3 -p $$; echo 1000 >/proc/$$/oom_score_adj; } \
-                            >/dev/null 2>&1; unset PG_OOM_ADJUST_FILE; ";
+/// Puts a shell and its children first for the kernel's killer.
+const KILL_FIRST: &str =
+    "echo 1000 2>/dev/null >/proc/$$/oom_score_adj; unset PG_OOM_ADJUST_FILE; ";
 
 /// A copy below a directory, which its user makes and removes.
 pub(super) struct PrivateCopy<'a> {
@@ -40,7 +40,7 @@ impl<'a> PrivateCopy<'a> {
         let settings = PostgresSettings { data_dir: directory.join("data"), ..live.clone() };
         // A restore of pgBackRest would lock the stanza, and empty the queue of the running server.
         let preamble = format!(
-            "{LOW_PRIORITY}export PGBACKREST_LOCK_PATH={0} PGBACKREST_SPOOL_PATH={0}; ",
+            "{KILL_FIRST}export PGBACKREST_LOCK_PATH={0} PGBACKREST_SPOOL_PATH={0}; ",
             quote(&directory)
         );
         Self { repository, range, live, directory, settings, preamble }

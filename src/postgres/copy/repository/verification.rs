@@ -22,6 +22,8 @@ use std::time::Duration;
 const WAL_BYTES: u64 = 1 << 30;
 /// Time limit in milliseconds for `backup.verify_query`.
 const QUERY_LIMIT_MS: u64 = 3_600_000;
+/// Puts a shell and its children last for the processor and the disk.
+const LOW_PRIORITY: &str = "{ renice -n 19 -p $$; ionice -c 3 -p $$; } >/dev/null 2>&1; ";
 
 /// Returns the directory below which this member restores copies.
 pub(super) fn parent<'a>(settings: &'a PostgresSettings, verify: &'a VerifySettings) -> &'a Path {
@@ -104,7 +106,8 @@ pub async fn verify(
     live: &PostgresSettings,
     verify: &VerifySettings,
 ) -> Result<Verified, BackupError> {
-    let copy = PrivateCopy::new(repository, range, live, directory(live, verify));
+    let mut copy = PrivateCopy::new(repository, range, live, directory(live, verify));
+    copy.preamble += LOW_PRIORITY;
     tokio::select! {
         verified = restore_and_check(&copy, verify) => verified,
         full = copy.watch_room() => full,
