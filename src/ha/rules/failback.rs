@@ -29,7 +29,7 @@ const HOLDER_HEALTHY_MS: u64 = 12_000;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Motive {
     Priority,
-    /// It cannot hold the floating address. Clients are locked out, so less may stand in the way.
+    /// It cannot hold the floating address. Clients are locked out, so fewer obstacles delay the switchover.
     Address,
 }
 
