@@ -13,6 +13,7 @@ use crate::ports::instrumented_dcs::InstrumentedDcs;
 use crate::ports::peers::HttpPeers;
 use crate::ports::publisher::Publisher;
 use crate::ports::routers::FollowingRouters;
+use crate::services::account::Account;
 use crate::services::backup::BackupService;
 use crate::services::command_handler::{self, CommandHandler};
 use crate::services::password_change::PasswordChange;
@@ -140,6 +141,7 @@ pub async fn run(
     let keeper = hathi_ha::run_keeper(ports.clone(), lease.clone(), events.clone());
     let keeper = start_lease_keeper(tasks.report_panic("lease keeper", keeper))?;
     let replacement_task = start_member_tasks(&agent, signals, replace_requests);
+    let account = Account::start(&agent.checks, tasks);
     hathi_process::priority::raise_threads_except(BLOCKING_THREAD_NAME);
     report_readiness(&agent);
 
@@ -149,6 +151,7 @@ pub async fn run(
     notify(&[sd_notify::NotifyState::Stopping]);
     postgres.callbacks.detach_callbacks().await;
     startup_checks::wait_for_successor(&ports.dcs, local).await;
+    account.finish().await;
     lease.close();
     tasks.expect_ends();
     let _ = end_api.send(());

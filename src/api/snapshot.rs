@@ -8,6 +8,7 @@
 use crate::known_members::KnownMembers;
 use crate::metrics::agent_metrics::AgentMetrics;
 use crate::pausing_routers::PausingRouters;
+use crate::requests::Requests;
 use crate::routes::connections::ClientConnections;
 use hathi_dcs::{
     CitusGroup, ClusterView, Failsafe, Fitness, Lsn, MemberName, Millis, Role, Timing, Unfit,
@@ -112,6 +113,8 @@ pub struct Snapshot {
     pub client_connections: Arc<ClientConnections>,
     /// The decisions of the last cycles with their reasons; shared by all snapshots.
     pub decision_log: Arc<DecisionLog>,
+    /// Who has asked for a change; shared by all snapshots.
+    pub requests: Arc<Requests>,
     /// The metrics of the agent; shared by all snapshots.
     pub agent_metrics: Arc<AgentMetrics>,
 }
@@ -162,6 +165,7 @@ impl Snapshot {
             pausing_routers: Arc::default(),
             client_connections: Arc::default(),
             decision_log: Arc::default(),
+            requests: Arc::default(),
             agent_metrics: Arc::default(),
         }
     }

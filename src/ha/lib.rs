@@ -105,7 +105,7 @@ pub use check_results::CheckResults;
 pub use context::PROBE_LIMIT_MS;
 pub use events::Events;
 pub use ha_loop::run_loop;
-pub use heartbeat::{Heartbeats, run as run_heartbeats};
+pub use heartbeat::{Heartbeats, confirmed_position, run as run_heartbeats};
 pub use lease::{Lease, lease_duration_ms, run_keeper};
 pub use peers::probe_unmanaged_primary;
 pub use promise::PromiseGuard;
@@ -114,7 +114,9 @@ pub use switchover::request::{await_outcome as await_switchover, submit as submi
 // Shows what a member did.
 pub use recording::decision_log::DecisionLog;
 pub use recording::{RecordedCall, RecordedResult, ReplayError, ReplayedCycle, replay};
-pub use switchover::completed::{CompletedHandover, HandoverMember, find_completed};
+pub use switchover::completed::{
+    CompletedHandover, HandoverMember, find_completed, lacks_last_wal,
+};
 
 // Lets the API and `hathi ctl` judge as the members do.
 pub use rules::backlog::recorded_backlog;
@@ -124,7 +126,7 @@ pub use rules::lasting_slots::carry_over_slots;
 pub use rules::node_count;
 pub use rules::sites::{SitePreference, StandbyPlace, place_standby};
 pub use rules::sync::{is_lag_harmless, is_requested as is_synchronous_requested};
-pub use rules::timeline_history::NO_TARGET;
+pub use rules::timeline_history::{AGENT_STOPPED, BY_OPERATOR, LEADER_LOST, NO_TARGET, SWITCHOVER};
 pub use rules::timeline_origin::shared_timeline;
 pub use rules::unmanaged_primary::{
     UnmanagedPrimary, find as find_unmanaged_primary, recorded_primaries,
@@ -132,6 +134,7 @@ pub use rules::unmanaged_primary::{
 pub use switchover::completed::judge_change;
 pub use switchover::preparation::of_leader as preparation_of_leader;
 pub use switchover::request::{OTHER_SITE, is_in_site, longest_preparation_ms, overrule_gate};
+pub use task::takeover::can_confirm;
 
 // Serves the simulator's checks and its model of Patroni.
 pub use freshness::max_age_ms as max_observation_age_ms;

@@ -18,6 +18,7 @@ pub mod delta_copy;
 pub mod effects;
 pub mod entry;
 pub mod event;
+pub mod event_log;
 pub mod fast_failover;
 pub mod ha_settings;
 pub mod handover;

@@ -11,8 +11,8 @@ use crate::tls::{Connector, TlsOptions};
 use crate::wire::{KEEPALIVE_COUNT, KEEPALIVE_IDLE, KEEPALIVE_INTERVAL, within};
 use futures::FutureExt;
 use hathi_dcs::Deadline;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::task::JoinHandle;
@@ -126,6 +126,8 @@ pub struct Session {
     /// `None` only while the session is being closed.
     driver: Option<JoinHandle<()>>,
     notification: Arc<Notify>,
+    /// Is notified if the server ends this session because another of its processes has crashed.
+    pub on_crash: Arc<OnceLock<Arc<Notify>>>,
     /// What this login went past, and the error of the login before it.
     bypassed: Option<(LoginObstacle, SqlError)>,
     /// The last query has no answer, and was not cancelled.
@@ -261,14 +263,19 @@ impl Session {
         let (client, mut connection) = within(by, connect).await?;
         let lift_limits = without_time_limits(connection.parameter("server_version"));
         let notification = Arc::new(Notify::new());
-        let listener = notification.clone();
+        let on_crash = Arc::<OnceLock<Arc<Notify>>>::default();
+        let (listener, crash) = (notification.clone(), on_crash.clone());
         let driver = hathi_tasks::spawn(async move {
             // The next query reports the error.
             while let Some(Ok(message)) =
                 std::future::poll_fn(|it| connection.poll_message(it)).await
             {
-                if matches!(message, AsyncMessage::Notification(_)) {
-                    listener.notify_one();
+                match message {
+                    AsyncMessage::Notification(_) => listener.notify_one(),
+                    AsyncMessage::Notice(it) if *it.code() == SqlState::CRASH_SHUTDOWN => {
+                        crash.get().into_iter().for_each(|it| it.notify_one());
+                    }
+                    _ => {}
                 }
             }
         });
@@ -277,6 +284,7 @@ impl Session {
             tls: tls.connector,
             driver: Some(driver),
             notification,
+            on_crash,
             bypassed: None,
             is_busy: AtomicBool::new(false),
             unanswered_ms: AtomicU64::new(0),

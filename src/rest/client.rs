@@ -4,7 +4,7 @@
 //! must not be sent twice.
 
 use ::http::header::{
-    AUTHORIZATION, CONNECTION, CONTENT_TYPE, HeaderMap, HeaderValue, UPGRADE, USER_AGENT,
+    AUTHORIZATION, CONNECTION, CONTENT_TYPE, FROM, HeaderMap, HeaderValue, UPGRADE, USER_AGENT,
 };
 use ::http::{Method, Request, StatusCode, Uri};
 use base64::Engine;
@@ -179,6 +179,7 @@ pub struct HttpClient {
     client: Client<HttpsConnector, Full<Bytes>>,
     tls: TlsClient,
     authorization: Option<HeaderValue>,
+    sender: Option<HeaderValue>,
 }
 
 impl HttpClient {
@@ -204,7 +205,13 @@ impl HttpClient {
                 Some(value)
             }
         };
-        Ok(Self { client, tls, authorization })
+        Ok(Self { client, tls, authorization, sender: None })
+    }
+
+    /// Returns a client that names this person in each request that may change something.
+    #[must_use]
+    pub fn sent_by(self, person: &str) -> Self {
+        Self { sender: HeaderValue::try_from(person).ok(), ..self }
     }
 
     /// Returns a client that keeps two connections to each server: one for the heartbeats, and one for the election
@@ -297,10 +304,14 @@ impl HttpClient {
         if uri.authority().is_none() {
             return Err(bad_url());
         }
+        let sender = self.sender.as_ref().filter(|_| !method.is_safe());
         let mut request = Request::builder()
             .method(method)
             .uri(uri)
             .header(USER_AGENT, concat!("hathi/", env!("CARGO_PKG_VERSION")));
+        if let Some(value) = sender {
+            request = request.header(FROM, value.clone());
+        }
         if let Some(value) = &self.authorization {
             request = request.header(AUTHORIZATION, value.clone());
         }

@@ -289,6 +289,7 @@ impl Dcs for AgentPorts {
                 })
                 .await
             }
+            Record::Events(_) => unreachable!("the core writes no events"),
             Record::History(history) => {
                 let history = history.clone();
                 self.ask(by, "history", move |world, process| {

@@ -64,6 +64,7 @@ impl Store {
         }
         let view = Arc::new(ClusterView {
             store: None,
+            events: None,
             pending_pods: None,
             initialize: self.initialize.as_ref().map(|(value, _)| value.clone()),
             initialize_version: self.initialize.as_ref().map(|(_, version)| Version(*version)),

@@ -4,7 +4,7 @@ use crate::json;
 use serde_json::{Map, Value};
 
 /// The largest configuration, in bytes of compact JSON. Kubernetes has the least room: 256 KiB for the annotations of
-/// one object, which also has the history and the record of the operations.
+/// one object, which also has the history, the events and the record of the operations.
 pub const MAX_CONFIG_BYTES: usize = 192 << 10;
 /// Bytes of switches and numbers at the top level that do not count. A pause, and the leader's own adjustments, must
 /// work in a cluster whose configuration is full.

@@ -127,6 +127,7 @@ impl<A: DcsMiddleware> Dcs for WithMiddleware<A> {
             Record::Failover(_) => "write failover",
             Record::Sync(_) => "write sync",
             Record::History(_) => "write history",
+            Record::Events(_) => "write events",
         };
         self.middleware.call(what, by, self.store.write(record, expect, by)).await
     }

@@ -54,6 +54,8 @@ pub enum Record<'a> {
     Sync(&'a SyncState),
     /// The ended timelines.
     History(&'a History),
+    /// The cluster's account of itself, as JSON.
+    Events(&'a str),
 }
 
 impl Record<'_> {
@@ -69,6 +71,7 @@ impl Record<'_> {
             Self::Failover(_) => "failover",
             Self::Sync(_) => "sync",
             Self::History(_) => "history",
+            Self::Events(_) => "events",
         }
     }
 
@@ -78,7 +81,7 @@ impl Record<'_> {
             Self::Member(data) => data.to_wire(),
             Self::Status(status) => status.to_wire(),
             Self::Failsafe(failsafe) => failsafe.to_wire(),
-            Self::Initialize(value) => value.to_owned(),
+            Self::Initialize(value) | Self::Events(value) => value.to_owned(),
             Self::Config(object) | Self::Operation(object) => json::compact(object),
             Self::Failover(failover) => failover.to_wire(),
             Self::Sync(sync) => sync.to_wire(),

@@ -52,7 +52,7 @@ pub enum Change {
     Sync,
     /// `failover`: an operator's request.
     Failover,
-    /// `history`: the ended timelines.
+    /// `history` or `events`: the ended timelines, or the account of what has happened.
     History,
     /// `failsafe`: the members that failsafe mode must ask.
     Failsafe,
@@ -74,7 +74,7 @@ impl Change {
             "status" => Some(Self::Status),
             "sync" => Some(Self::Sync),
             "failover" => Some(Self::Failover),
-            "history" => Some(Self::History),
+            "history" | "events" => Some(Self::History),
             "failsafe" => Some(Self::Failsafe),
             StoreRecord::KEY => Some(Self::Store),
             other => {

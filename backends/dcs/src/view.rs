@@ -71,6 +71,10 @@ pub struct ClusterView {
     pub sync: Option<Stored<SyncState>>,
     /// The ended timelines.
     pub history: History,
+    /// The cluster's account of itself, which this crate does not interpret. No decision reads it, so the recording of
+    /// a cycle leaves it out.
+    #[serde(skip)]
+    pub events: Option<Stored<Arc<str>>>,
     /// `None` when absent or unreadable.
     pub failsafe: Option<Failsafe>,
     /// The members of the embedded store; `None` with any other DCS.
@@ -220,6 +224,10 @@ impl ViewBuilder {
             "failover" => view.failover = Some(Stored { value: Failover::parse(value), version }),
             "sync" => view.sync = Some(Stored { value: SyncState::parse(value), version }),
             "history" => view.history = LAST_HISTORY.parse(value, History::parse),
+            "events" => {
+                view.events =
+                    Some(Stored { value: LAST_EVENTS.parse(value, |it| it.into()), version })
+            }
             "failsafe" => view.failsafe = Failsafe::parse(value),
             StoreRecord::KEY => view.store = StoreRecord::parse(value),
             ClusterView::PENDING_PODS_KEY => {
@@ -257,6 +265,7 @@ struct LastParsed<T>(Mutex<Option<(String, T)>>);
 
 static LAST_CONFIG: LastParsed<Option<Arc<Map<String, Value>>>> = LastParsed(Mutex::new(None));
 static LAST_HISTORY: LastParsed<History> = LastParsed(Mutex::new(None));
+static LAST_EVENTS: LastParsed<Arc<str>> = LastParsed(Mutex::new(None));
 
 impl<T: Clone> LastParsed<T> {
     fn parse(&self, text: &str, parse: fn(&str) -> T) -> T {

@@ -19,6 +19,8 @@ pub(crate) const BOOTSTRAP_ANNOTATION: &str = "hathi-bootstrap";
 /// Annotation with the record `operation`. It belongs to the object of `config`, because the control plane may delete
 /// the Endpoints that have no Service. Patroni ignores it.
 const OPERATION_ANNOTATION: &str = "hathi-operation";
+/// Annotation with the record `events`, on the same object for the same reason.
+const EVENTS_ANNOTATION: &str = "hathi-events";
 /// Label with the Citus group of an object or a Pod.
 pub(crate) const GROUP_LABEL: &str = "citus-group";
 
@@ -38,7 +40,7 @@ impl ClusterObject {
     pub fn of(record: &str) -> Option<Self> {
         match record {
             "leader" | "status" | "failsafe" => Some(Self::Leader),
-            "config" | "initialize" | "history" | "operation" => Some(Self::Config),
+            "config" | "initialize" | "history" | "operation" | "events" => Some(Self::Config),
             "failover" => Some(Self::Failover),
             "sync" => Some(Self::Sync),
             _ => None,
@@ -49,7 +51,7 @@ impl ClusterObject {
     pub fn records(self) -> &'static [&'static str] {
         match self {
             Self::Leader => &["status", "failsafe"],
-            Self::Config => &["config", "initialize", "history", "operation"],
+            Self::Config => &["config", "initialize", "history", "operation", "events"],
             Self::Failover => &["failover"],
             Self::Sync => &["sync"],
         }
@@ -76,6 +78,7 @@ const STATUS_ANNOTATIONS: &[&str] = &[
     "current_site",
     "archived",
     "reservation",
+    "stopped_at",
     COMMITS_ANNOTATION,
 ];
 const FAILOVER_ANNOTATIONS: &[&str] = &["leader", "member", "scheduled_at", "site"];
@@ -139,6 +142,7 @@ pub(crate) fn changes_to_write(record: &str, value: &str) -> Changes {
         "initialize" => vec![("initialize", Some(value.to_owned())), (BOOTSTRAP_ANNOTATION, None)],
         "config" => vec![("config", Some(value.to_owned()))],
         "operation" => vec![(OPERATION_ANNOTATION, Some(value.to_owned()))],
+        "events" => vec![(EVENTS_ANNOTATION, Some(value.to_owned()))],
         "history" => vec![("history", Some(value.to_owned()))],
         "failsafe" => vec![("failsafe", Some(value.to_owned()))],
         _ => Vec::new(),
@@ -173,6 +177,7 @@ pub(crate) fn status(status: &Status) -> Changes {
         ("retain_slots", retained),
         ("current_site", status.current_site.clone()),
         ("archived", text_of(status.archived.map(|lsn| lsn.0))),
+        ("stopped_at", text_of(status.stopped_at.map(|lsn| lsn.0))),
         ("reservation", status.reservation.as_ref().map(json::compact)),
         (COMMITS_ANNOTATION, commits.as_str().map(|value| format!("{value}@{}", status.optime.0))),
     ]
@@ -208,14 +213,20 @@ pub(crate) fn read(record: &str, annotations: &Annotations) -> Option<String> {
             Some(Failover::parse(&json::compact(&map)).to_wire())
         }
         "operation" => annotations.get(OPERATION_ANNOTATION).cloned(),
+        "events" => annotations.get(EVENTS_ANNOTATION).cloned(),
         other => annotations.get(other).cloned(),
     }
 }
 
-/// Returns the version of a record, which is that of its object. Only `operation` has a digest of its value instead, so
-/// that an edit of the configuration does not refuse the step of an operation.
+/// True if the version of a record is a digest of its value. These records share an object, and a write of one must not
+/// refuse a write of another.
+pub(crate) fn has_digest(record: &str) -> bool {
+    matches!(record, "config" | "operation" | "events")
+}
+
+/// Returns the version of a record: its digest, or else the version of its object.
 pub(crate) fn version_of(record: &str, value: &str, object_version: u64) -> u64 {
-    if record != "operation" {
+    if !has_digest(record) {
         return object_version;
     }
     let mut hasher = DefaultHasher::new();
@@ -334,6 +345,12 @@ mod tests {
             ("initialize", "7711483843506703379", vec![("initialize", "7711483843506703379")]),
             ("config", r#"{"ttl":20}"#, vec![("config", r#"{"ttl":20}"#)]),
             ("operation", r#"{"a":1}"#, vec![("hathi-operation", r#"{"a":1}"#)]),
+            ("events", "[]", vec![("hathi-events", "[]")]),
+            (
+                "status",
+                r#"{"optime":7,"stopped_at":7}"#,
+                vec![("optime", "7"), ("stopped_at", "7")],
+            ),
             ("history", "[]", vec![("history", "[]")]),
             ("failsafe", r#"{"a":"b"}"#, vec![("failsafe", r#"{"a":"b"}"#)]),
         ] {

@@ -1,7 +1,8 @@
 //! All records except the lock: annotations of an object, compared by that object's version.
 
 use crate::layout::{
-    BOOTSTRAP_ANNOTATION, ClusterObject, changes_to_remove, changes_to_write, read, version_of,
+    BOOTSTRAP_ANNOTATION, ClusterObject, changes_to_remove, changes_to_write, has_digest, read,
+    version_of,
 };
 use crate::objects::{Object, ObjectKind};
 use crate::pod::{REVISION_LABEL, is_up_to_date, labels, without_leader_labels};
@@ -67,7 +68,7 @@ impl KubernetesStore {
                 }
                 // To the API server, a version of 0 would mean no version at all. (INV-25)
                 Expect::Version(Version(0)) => return Err(DcsError::conflict(name)),
-                Expect::Version(Version(version)) if name != "operation" => {
+                Expect::Version(Version(version)) if !has_digest(name) => {
                     let precondition = Precondition::Version(version);
                     match self.patch(target, &changes, None, precondition, false, by).await? {
                         WriteResult::Written(object) => return Ok(object),

@@ -23,7 +23,7 @@ pub(crate) type Keys = BTreeMap<String, Entry>;
 
 /// The leader comes first: a client that reads that the lock is free then also reads what was written before
 /// that.
-const RECORD_NAMES: [&str; 9] = [
+const RECORD_NAMES: [&str; 10] = [
     "leader",
     "status",
     "config",
@@ -33,6 +33,7 @@ const RECORD_NAMES: [&str; 9] = [
     "history",
     "failsafe",
     "operation",
+    "events",
 ];
 
 /// Converts bytes of the store to text. Invalid UTF-8 is unusable anyway, and is read as such.

@@ -26,7 +26,7 @@ pub async fn watch_dcs(dcs: Arc<dyn Dcs>, events: Events) {
     }
 }
 
-/// Shows each new leader as soon as the DCS reports it, and a new URL of this member, whose own record starts no cycle.
+/// Shows each new leader as soon as the DCS reports it, and what starts no cycle: new events, and a new URL of this member.
 pub async fn publish_leaders(
     dcs: Arc<dyn Dcs>,
     publisher: Arc<Publisher>,
@@ -38,7 +38,8 @@ pub async fn publish_leaders(
             let before = std::mem::replace(&mut shown, configuration.settings());
             before.api_url != shown.api_url
         };
-        let is_news = has_moved || matches!(change, Change::Leader | Change::Everything);
+        let is_news =
+            has_moved || matches!(change, Change::Leader | Change::History | Change::Everything);
         // The first view comes with the lease, from a cycle. Without it the router would remove the address.
         if is_news && publisher.has_view() {
             publisher.publish_cluster(&*dcs).await;

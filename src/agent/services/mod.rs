@@ -1,5 +1,6 @@
 //! The work that runs beside the HA loop: commands of the REST API, backups, the archive, passwords, and the like.
 
+pub mod account;
 pub mod archive;
 pub mod backup;
 pub mod citus;

@@ -7,6 +7,7 @@ pub mod cluster;
 pub mod config;
 pub mod connections;
 pub mod decisions;
+pub mod event_log;
 pub mod events;
 pub mod failsafe;
 pub mod health;
@@ -52,6 +53,7 @@ const ROUTE_GROUPS: &[RouteGroup] = &[
     RouteGroup { reads: &["heartbeat"], writes: &[], routes: heartbeat::routes },
     RouteGroup { reads: &["cluster"], writes: &[], routes: cluster::routes },
     RouteGroup { reads: &["history"], writes: &[], routes: history::routes },
+    RouteGroup { reads: &["event-log"], writes: &[], routes: event_log::routes },
     RouteGroup { reads: &["decisions"], writes: &[], routes: decisions::routes },
     RouteGroup { reads: &["config"], writes: &[], routes: config::routes },
     RouteGroup {

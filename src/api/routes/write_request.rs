@@ -4,6 +4,7 @@
 use crate::command::AgentCommand;
 use crate::context::ApiContext;
 use crate::render::response;
+use crate::requests::Requests;
 use crate::routes::read_request::{PAUSED_ENDPOINT, writes};
 use crate::snapshot::Snapshot;
 use crate::transport::access::{AccessDenied, RequestOrigin};
@@ -12,7 +13,7 @@ use crate::transport::reloadable_config::ReloadableConfig;
 use bytes::{Buf, Bytes, BytesMut};
 use futures::{Stream, StreamExt};
 use hathi_dcs::{MAX_CONFIG_BYTES, boottime};
-use http::header::{CONTENT_LENGTH, HeaderMap, TRANSFER_ENCODING};
+use http::header::{CONTENT_LENGTH, FROM, HeaderMap, TRANSFER_ENCODING};
 use http::{Method, StatusCode};
 use serde_json::{Map, Value};
 use std::future::Future;
@@ -141,14 +142,18 @@ where
                     if let Some(state) = state {
                         state.begin_write();
                     }
-                    let mut audit = (!UNAUDITED_ENDPOINTS.contains(&endpoint)).then(|| {
-                        let client = context.current.borrow().access.describe_client(peer.as_ref());
-                        AuditLine {
-                            request: format!("{method} /{endpoint} from {client}"),
-                            status: None,
-                        }
+                    let client = context.current.borrow().access.describe_client(peer.as_ref());
+                    let mut audit = (!UNAUDITED_ENDPOINTS.contains(&endpoint)).then(|| AuditLine {
+                        request: format!("{method} /{endpoint} from {client}"),
+                        status: None,
                     });
+                    let snapshot = context.responses.at(boottime()).snapshot.clone();
+                    let (me, who) = (&snapshot.settings.me, describe_sender(&headers, &client));
+                    let note = Requests::begin((&method, endpoint), &document, me, who);
                     let response = handler(context.clone(), document).await;
+                    if let Some(note) = note.filter(|_| response.status().is_success()) {
+                        snapshot.requests.end(note);
+                    }
                     if let Some(audit) = &mut audit {
                         audit.status = Some(response.status());
                     }
@@ -157,6 +162,14 @@ where
             },
         )
         .boxed()
+}
+
+/// Returns what a client has proved, after the name that it gives itself in the header `From`.
+fn describe_sender(headers: &HeaderMap, client: &str) -> String {
+    match headers.get(FROM).and_then(|name| name.to_str().ok()) {
+        Some(name) => format!("{name:.64} from {client:.200}"),
+        None => format!("{client:.200}"),
+    }
 }
 
 /// Builds the usual [`route`]: a POST with a document.

@@ -23,13 +23,14 @@ const TRAFFIC: &str = "/events?select=traffic";
 
 /// The routes that answer a reader without a login. Before you add one, make sure that it only reads, or that it asks
 /// `routes::caller` before it leaves a trace or takes a place.
-const OPEN_TO_READERS: [&str; 13] = [
+const OPEN_TO_READERS: [&str; 14] = [
     "liveness",
     "readiness",
     "patroni",
     "heartbeat",
     "cluster",
     "history",
+    "event-log",
     "decisions",
     "config",
     "failsafe",

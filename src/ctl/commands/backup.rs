@@ -275,7 +275,9 @@ async fn request(cluster: &Cluster, verifies: bool) -> Result<DateTime<Utc>, Ctl
             None => Ok(*all.backups.request_mut(verifies).get_or_insert(now)),
         }
     });
-    requested.await.map_err(|error| CtlError::refused(error.to_string()))
+    let requested = requested.await.map_err(|error| CtlError::refused(error.to_string()))?;
+    cluster.note_request(hathi_model::event_log::EventKind::Backup).await;
+    Ok(requested)
 }
 
 /// Prints the progress until the request has a result. Only each read has a time limit, because a backup may take hours.

@@ -82,15 +82,9 @@ pub async fn run(
         if arguments.dry_run {
             return Ok(report_result(context, true, after));
         }
-        let mut outcome = write_config(&cluster, &stored, &after).await?;
-        // On Kubernetes the version also changes with `/operation`, which a running backup writes every few seconds.
-        if let WriteOutcome::Conflict(now) = &outcome
-            && now.value == stored.value
-        {
-            outcome = write_config(&cluster, now, &after).await?;
-        }
-        match outcome {
+        match write_config(&cluster, &stored, &after).await? {
             WriteOutcome::Stored => {
+                cluster.note_request(hathi_model::event_log::EventKind::Configuration).await;
                 context.console.print_line("Configuration changed");
                 let is_refused = is_refused_by_leader(context, &view, &before, &after).await;
                 let outcome = report_result(context, true, after);

@@ -9,6 +9,7 @@ mod diff;
 mod doctor;
 mod dsn;
 mod edit_config;
+mod events;
 mod explain;
 mod flush;
 mod health;
@@ -55,6 +56,8 @@ pub enum CtlCommand {
     Query(query::QueryArguments),
     /// Show the history of failovers and switchovers
     History(history::HistoryArguments),
+    /// Show what has happened: interruptions, changes, backups and problems
+    Events(events::EventsArguments),
     /// Show the dynamic configuration
     ShowConfig(show_config::ShowConfigArguments),
     /// Change the dynamic configuration
@@ -174,6 +177,7 @@ impl CtlCommand {
             Self::Dsn(arguments) => dsn::run(context, arguments).await,
             Self::Query(arguments) => query::run(context, arguments).await,
             Self::History(arguments) => history::run(context, arguments).await,
+            Self::Events(arguments) => events::run(context, arguments).await,
             Self::ShowConfig(arguments) => show_config::run(context, arguments).await,
             Self::EditConfig(arguments) => edit_config::run(context, arguments).await,
             Self::Version(arguments) => version::run(context, arguments).await,

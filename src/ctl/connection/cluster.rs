@@ -3,10 +3,12 @@
 use super::{members, rest_store, server_probe};
 use crate::model::groups::{self, Groups};
 use crate::outcome::CtlError;
+use chrono::{TimeDelta, Utc};
 use hathi_config::DcsSection;
 use hathi_dcs::{
     CitusGroup, ClusterView, Dcs, DcsError, Deadline, Expect, Freshness, ServerStatus, Stored,
 };
+use hathi_model::event_log::{self, ClusterEvent, EventKind};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -137,6 +139,24 @@ impl Cluster {
         answer.map_err(CtlError::from)
     }
 
+    /// Tells the list of events who has just asked the DCS itself for an event of this kind. The request stands even if
+    /// this fails.
+    pub async fn note_request(&self, kind: EventKind) {
+        // A member's REST API notes its clients itself.
+        if self.section.is_none() {
+            return;
+        }
+        let wait = match kind {
+            EventKind::Restore | EventKind::Upgrade => TimeDelta::days(1),
+            EventKind::Configuration => TimeDelta::zero(),
+            _ => TimeDelta::seconds(30),
+        };
+        let (now, by) = (Utc::now(), members::deadline(self.limit.min(Duration::from_secs(2))));
+        let note = ClusterEvent::request(now, kind, hathi_process::owner::invoker(), wait);
+        let _ =
+            event_log::update(&*self.dcs, now, by, |all| event_log::add(all, note.clone())).await;
+    }
+
     /// Changes `/config` by a compare-and-set, again after a conflict with a member's write. An unchanged document
     /// is not written.
     ///
@@ -163,7 +183,11 @@ impl Cluster {
             }
             match self.dcs.write_config(&config, Expect::Version(*version), self.deadline()).await {
                 Err(DcsError::Conflict { .. }) if attempts < ATTEMPTS => {}
-                written => return written.map(drop).map_err(CtlError::from),
+                written => {
+                    written?;
+                    self.note_request(EventKind::Configuration).await;
+                    return Ok(());
+                }
             }
         }
     }

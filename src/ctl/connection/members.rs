@@ -61,6 +61,7 @@ impl MemberClient {
         api_url: Option<String>,
     ) -> Result<Self, SettingsError> {
         let http = HttpClient::new(&ClientSettings::for_tool(ctl, insecure, CONNECT_TIMEOUT))?;
+        let http = http.sent_by(&hathi_process::owner::invoker());
         Ok(Self { http, limit, api_url })
     }
 

@@ -10,8 +10,8 @@ use async_trait::async_trait;
 use futures::StreamExt;
 use futures::stream::BoxStream;
 use hathi_dcs::{
-    Change, ClusterView, Dcs, DcsError, Deadline, Expect, Freshness, Lsn, Record, Status, Timing,
-    Version, ViewBuilder,
+    Change, ClusterView, Dcs, DcsError, Deadline, Expect, Freshness, Lsn, Record, Status, Stored,
+    Timing, Version, ViewBuilder,
 };
 use hathi_model::cluster_settings::ClusterSettings;
 use hathi_model::fast_failover::Obstacle;
@@ -292,16 +292,20 @@ impl Dcs for RestStore {
     fn set_timing(&self, _: Timing) {}
 
     async fn load(&self, _: Freshness, by: Deadline) -> Result<ClusterView, DcsError> {
-        let (cluster, config, history, own) = tokio::join!(
+        let (cluster, config, history, events, own) = tokio::join!(
             self.read("cluster?slots=true", by),
             self.read("config", by),
             self.read("history", by),
+            self.read("event-log", by),
             // Its status code tells the role, and only the body matters here.
             self.send(Method::GET, "patroni", None, by),
         );
         let own = serde_json::from_str(&own?.1).unwrap_or_default();
         let cluster = serde_json::from_value(cluster?).unwrap_or_default();
-        Ok(view_of(cluster, &config?, &history?, &own))
+        // Patroni and older versions take that path for a health check.
+        let events = events.ok().filter(Value::is_array);
+        let events = events.map(|it| Stored { value: it.to_string().into(), version: Version(0) });
+        Ok(ClusterView { events, ..view_of(cluster, &config?, &history?, &own) })
     }
 
     async fn acquire_leader(&self, _: Deadline) -> Result<(), DcsError> {
@@ -347,6 +351,7 @@ impl Dcs for RestStore {
             Record::Operation(_) => "the record of the operations",
             Record::Sync(_) => "the record of the synchronous standbys",
             Record::History(_) => "the history",
+            Record::Events(_) => "the list of events",
         };
         Err(self.unsupported(what))
     }

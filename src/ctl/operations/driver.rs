@@ -10,6 +10,7 @@ use crate::operations::wait::{StoreFailure, Wait};
 use crate::outcome::CtlError;
 use chrono::Utc;
 use hathi_dcs::{ClusterView, DcsError};
+use hathi_model::event_log::EventKind;
 use hathi_model::operation::{
     self, OperationKind, OperationRecord, OperationStep, Operations, UpdateError,
 };
@@ -140,6 +141,11 @@ impl<'a> Driver<'a> {
         };
         for ((driver, _), id) in parts {
             driver.update(id, start).await?;
+            let is_restore = self.kind == OperationKind::Restore;
+            driver
+                .cluster
+                .note_request(if is_restore { EventKind::Restore } else { EventKind::Upgrade })
+                .await;
         }
         Ok(true)
     }

@@ -13,6 +13,7 @@ use crate::outcome::CtlError;
 use hathi_dcs::{ClusterView, Expect, Member, timestamp};
 use hathi_model::cluster_settings::ClusterSettings;
 use hathi_model::command::{OperatorReply, SwitchoverRequest};
+use hathi_model::event_log::EventKind;
 use serde_json::{Value, json};
 use std::convert::Infallible;
 use std::time::Duration;
@@ -205,6 +206,10 @@ async fn write_to_dcs(
         .console
         .print_line(format!("{stamp} Could not {action} using Patroni api, falling back to DCS"));
     cluster.dcs.write_failover(&request.failover, Expect::Anything, cluster.deadline()).await?;
+    let is_switchover = request.is_switchover();
+    cluster
+        .note_request(if is_switchover { EventKind::Switchover } else { EventKind::Failover })
+        .await;
     Ok(taken_reply(request))
 }
 

@@ -68,6 +68,11 @@ impl CommitWatch {
         }
     }
 
+    /// Returns the cause of the present stall, and its rounds.
+    pub fn stall(&self) -> Option<(StallCause, u64)> {
+        self.cause.map(|cause| (cause, self.rounds))
+    }
+
     /// Returns why this primary gives way, if it does.
     fn reason_to_give_way(&self, settings: &HaSettings) -> Option<StallCause> {
         let has_users_limit = |cause: &StallCause| match cause {
@@ -114,7 +119,7 @@ pub fn find_planned_stop(state: &LoopState) -> Option<PlannedStop> {
 }
 
 /// Returns the position up to which commits are confirmed; `None`: too few of the standbys are connected.
-fn confirmed_position(names: &str, flushed: Lsn, mut of_standbys: Vec<Lsn>) -> Option<Lsn> {
+pub fn confirmed_position(names: &str, flushed: Lsn, mut of_standbys: Vec<Lsn>) -> Option<Lsn> {
     of_standbys.sort_unstable_by(|one, other| other.cmp(one));
     match StandbyNames::parse(names).needed().checked_sub(1) {
         Some(last) => of_standbys.get(last).copied(),
@@ -188,6 +193,12 @@ fn conclude(ports: &Ports, heartbeats: &Heartbeats, events: &Events, flow: Flow)
     };
     if (super::SUSPECT_ROUNDS..=2 * ROUNDS).contains(&watch.unconfirmed_rounds()) {
         events.post(Event::Poke("commits that are not confirmed"));
+    }
+    let stall = watch.stall().map(|(cause, rounds)| (cause, rounds * round_ms(ports, heartbeats)));
+    if let Some(stall) = stall.filter(|(_, ms)| *ms >= 1_000)
+        && let Some(on_stall) = heartbeats.state.lock().on_stall.take()
+    {
+        let _ = on_stall.send(stall);
     }
     let reason = watch.reason_to_give_way(&settings);
     if !lease.set_gives_way(reason.is_some())

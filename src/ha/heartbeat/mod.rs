@@ -28,6 +28,8 @@ mod stall_evidence;
 mod standby;
 mod standby_watch;
 
+pub use commit_watch::confirmed_position;
+
 use crate::events::Events;
 use crate::heartbeat::commit_watch::{CommitWatch, PlannedStop};
 use crate::heartbeat::standby_watch::{SUSPECT_ROUNDS, StandbyWatch};
@@ -39,7 +41,7 @@ use hathi_dcs::{ClusterView, Deadline, Freshness, MemberName, Millis};
 use hathi_model::event::Event;
 use hathi_model::fast_failover::{ROUNDS, check_watched, longest_round_trip_ms, round_length_ms};
 use hathi_model::ha_settings::HaSettings;
-use hathi_model::heartbeat::{Detachment, Heartbeat, Ping};
+use hathi_model::heartbeat::{Detachment, Heartbeat, Ping, StallCause};
 use hathi_model::observation::Observation;
 use hathi_model::ports::Ports;
 use hathi_model::settings::FastFailoverMode;
@@ -75,6 +77,10 @@ struct SharedState {
     is_read_only: bool,
     detachment: Option<Detachment>,
     silent_primary: Option<MemberName>,
+    /// The earliest time at which the commits of a primary that does not answer, or gives way, can have stopped.
+    silent_since: Option<Millis>,
+    /// Gets the cause and the length in milliseconds of the next stall that is worth an entry in the list of events.
+    on_stall: Option<oneshot::Sender<(StallCause, u64)>>,
     /// The other members that do not answer either. It counts only with a silent primary.
     silent_members: Vec<MemberName>,
     standby_watch: StandbyWatch,
@@ -186,6 +192,23 @@ impl Heartbeats {
 
     pub(crate) fn silent_primary(&self) -> Option<MemberName> {
         self.state.lock().silent_primary.clone()
+    }
+
+    /// Returns the earliest time at which the primary can have failed; `None`: it answers, or is not watched.
+    pub fn primary_silent_since(&self) -> Option<Millis> {
+        self.state.lock().silent_since
+    }
+
+    /// Waits until no commit has passed on this primary for a second. It has one waiter, and decides nothing.
+    pub fn next_stall(&self) -> oneshot::Receiver<(StallCause, u64)> {
+        let (on_stall, stall) = oneshot::channel();
+        self.state.lock().on_stall = Some(on_stall);
+        stall
+    }
+
+    /// True if the last round has found that the commits of this primary wait.
+    pub fn is_stalled(&self) -> bool {
+        self.state.lock().commit_watch.stall().is_some()
     }
 
     pub(crate) fn silent_members(&self) -> Vec<MemberName> {

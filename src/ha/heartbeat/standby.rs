@@ -1,6 +1,7 @@
 //! A standby's part: it pings the primary, and revokes the leader lock of one that is dead or confirms no commit.
 
 use crate::events::Events;
+use crate::heartbeat::commit_watch::TOLERATED_ROUNDS;
 use crate::heartbeat::stall_evidence::StallEvidence;
 use crate::heartbeat::{Heartbeats, ROUNDS, round_ms};
 use crate::rules::sync::is_same_name;
@@ -197,10 +198,20 @@ async fn run_round(
         None if !is_machine_alive => Some(true),
         _ => Some(stall.note(answer.is_some(), signs.unwrap_or_default())),
     };
+    if !has_missed || counts.is_none() {
+        let since = estimate_failure(round_ms(ports, heartbeats), answer.is_some(), end);
+        heartbeats.state.lock().silent_since = counts.map(|_| since);
+    }
     silence.note_round(counts, stall, &others);
     let silent = silence.unanswered_by_others.iter().filter(|(_, rounds)| **rounds > ROUNDS / 2);
     heartbeats.state.lock().silent_members = silent.map(|(name, _)| name.clone()).collect();
     is_agreed(view, &me, &others) || is_mutated(Mutation::RevokesAlone)
+}
+
+/// Returns the beginning of the round before the one that lasts until `end`. A primary that gives way has waited for some
+/// more.
+fn estimate_failure(round_ms: u64, gives_way: bool, end: Deadline) -> Millis {
+    end.0.minus(round_ms * if gives_way { 2 + TOLERATED_ROUNDS } else { 2 })
 }
 
 /// True if every member that answers finds the primary silent, and these members include a blocking set. Without one no

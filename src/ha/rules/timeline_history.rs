@@ -12,6 +12,12 @@ pub const BY_OPERATOR: &str = "failover by an operator";
 /// The cause of a planned promotion. Other members read it in `/history`.
 pub const SWITCHOVER: &str = "switchover";
 
+/// The cause of a promotion after an orderly stop or reboot.
+pub const AGENT_STOPPED: &str = "the leader's agent was stopped";
+
+/// The cause of any other promotion.
+pub const LEADER_LOST: &str = "failover after the loss of the leader";
+
 /// Returns why there was no leader, from the view in which this member acquired the lock. `is_due`: the time
 /// of a scheduled request has come. `silent`: the primary that does not answer this member.
 pub fn election_cause(
@@ -20,18 +26,19 @@ pub fn election_cause(
     silent: Option<&MemberName>,
 ) -> &'static str {
     let handovers = view.members.iter().filter_map(|member| member.data.handover.as_ref());
-    let mut announced = handovers
+    let is_announced = handovers
         .filter(|part| part.optime == Some(view.status.optime))
-        .filter_map(|part| part.announced.as_ref());
+        .any(|part| part.announced.is_some());
     let is_alive = |leader| view.member(leader).is_some() && silent != Some(leader);
-    match view.pending_failover().filter(|request| {
-        request.value.scheduled_at.is_none() || is_due || announced.clone().next().is_some()
-    }) {
+    match view
+        .pending_failover()
+        .filter(|request| request.value.scheduled_at.is_none() || is_due || is_announced)
+    {
         Some(request) if request.value.leader.is_none() => BY_OPERATOR,
         // Otherwise the leader has died before it could hand over.
         Some(request) if request.value.leader.iter().any(is_alive) => SWITCHOVER,
-        None if announced.any(|it| it.reason == "shutdown") => "the leader's agent was stopped",
-        Some(_) | None => "failover after the loss of the leader",
+        None if view.status.is_leader_stopped() => AGENT_STOPPED,
+        Some(_) | None => LEADER_LOST,
     }
 }
 
@@ -134,6 +141,20 @@ mod tests {
         static NAME: std::sync::LazyLock<MemberName> = std::sync::LazyLock::new(|| "b".into());
         let (timeline, cause) = (Timeline(timeline), Some("switchover"));
         HistorySource { name: &NAME, timeline, ends, cause, is_trusted: false }
+    }
+
+    /// The member's record comes after the release, and may be too late for the election.
+    #[test]
+    fn the_release_tells_that_the_agent_was_stopped() {
+        for (status, expected) in [
+            (r#"{"optime":5,"stopped_at":5}"#, AGENT_STOPPED),
+            (r#"{"optime":6,"stopped_at":5}"#, LEADER_LOST),
+            (r#"{"optime":5}"#, LEADER_LOST),
+        ] {
+            let view =
+                ClusterView { status: hathi_dcs::Status::parse(status), ..Default::default() };
+            assert_eq!(election_cause(&view, false, None), expected, "{status}");
+        }
     }
 
     #[test]

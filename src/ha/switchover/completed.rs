@@ -148,7 +148,7 @@ fn has_handed_over(view: &ClusterView, old: &Member) -> Option<bool> {
 }
 
 /// True if the timeline of the present leader begins before the position at which the old one has stopped.
-fn lacks_last_wal(view: &ClusterView, old: &MemberName) -> bool {
+pub fn lacks_last_wal(view: &ClusterView, old: &MemberName) -> bool {
     let end = view.member(old).and_then(announced_part).and_then(|part| part.optime);
     let timeline = view.leader_member().and_then(|leader| leader.data.timeline);
     view.history.entries.last().is_some_and(|row| {

@@ -25,6 +25,11 @@ impl HandoverProgress {
         *self.0.lock() = Measurement { part: Some(part), last: now, is_new: true };
     }
 
+    /// True if the handover was announced with this reason.
+    pub fn is_for(&self, reason: &str) -> bool {
+        self.0.lock().part.iter().flat_map(|part| &part.announced).any(|it| it.reason == reason)
+    }
+
     /// Notes that the routers know of the handover.
     pub fn on_announced(&self, now: Millis) {
         self.0.lock().last = now;

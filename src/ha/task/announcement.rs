@@ -24,7 +24,7 @@ pub enum HandoverReason {
 }
 
 impl HandoverReason {
-    fn as_str(self) -> &'static str {
+    pub fn as_str(self) -> &'static str {
         match self {
             Self::Switchover => "switchover",
             Self::Failover => "failover",

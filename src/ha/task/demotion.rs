@@ -224,7 +224,9 @@ async fn release_lock_at(context: &TaskContext, optime: Option<Lsn>) -> Result<(
     let settings = context.ports.configuration.settings();
     let leader = active_record(&settings, &context.view).and_then(|it| it.value.leader.as_ref());
     let optime = optime.filter(|_| leader.is_none_or(|leader| is_same_name(leader, &settings.me)));
-    let status = optime.map(|optime| Status { optime, ..context.view.status.clone() });
+    // The successor needs the reason before this member can publish its record.
+    let stopped_at = optime.filter(|_| context.handover.is_for(HandoverReason::Shutdown.as_str()));
+    let status = optime.map(|optime| Status { optime, stopped_at, ..context.view.status.clone() });
     if let Some(why) = release_lock(context, status.as_ref()).await.failure() {
         return Err(why.to_owned());
     }

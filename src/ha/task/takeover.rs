@@ -67,7 +67,7 @@ pub async fn wait_for_standbys(ports: &Ports) -> Option<Millis> {
 }
 
 /// True if as many synchronous standbys stream as a commit waits for.
-fn can_confirm(replication: &ReplicationStatus) -> bool {
+pub fn can_confirm(replication: &ReplicationStatus) -> bool {
     let needed = StandbyNames::parse(&replication.names).needed();
     let streaming = replication.senders.iter().filter(|sender| sender.streaming);
     let confirming = streaming.filter(|it| matches!(it.sync_state.as_str(), "sync" | "quorum"));

@@ -953,6 +953,7 @@ impl Dcs for TestPorts {
             }
             Record::Failover(_) => self.note(Effect::WriteFailover(wire())),
             Record::History(_) => self.note(Effect::WriteHistory(wire())),
+            Record::Events(_) => unreachable!("the core writes no events"),
             Record::Initialize(value) => {
                 self.note(Effect::WriteInitialize(wire(), expect));
                 return self.with(|script| {

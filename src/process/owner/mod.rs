@@ -247,6 +247,13 @@ pub fn effective_user_name() -> Option<String> {
     Some(unistd::User::from_uid(Uid::effective()).ok()??.name)
 }
 
+/// Returns `user@machine` of the person who has started this process, also through `sudo`.
+pub fn invoker() -> String {
+    let user = std::env::var("SUDO_USER").ok().or_else(|| SWITCH.get().map(|_| "root".to_owned()));
+    let user = user.or_else(effective_user_name).unwrap_or_else(|| Uid::effective().to_string());
+    format!("{user:.32}@{}", rustix::system::uname().nodename().to_string_lossy())
+}
+
 /// Like [`read`], for text.
 ///
 /// # Errors

@@ -10,6 +10,7 @@ mod control;
 mod cuts;
 mod drivers;
 mod election;
+mod events;
 mod false_alarms;
 mod fast_failover;
 mod floating_address;

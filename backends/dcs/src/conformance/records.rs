@@ -4,7 +4,7 @@ use super::lock::latest;
 use super::{Fault, Harness, Outcome, TestStore, assert_conflict, soon, until};
 use crate::{
     ClusterView, Dcs, DcsError, Expect, Failover, Failsafe, Freshness, History, Lsn,
-    MAX_CONFIG_BYTES, MemberData, Status, SyncState, Timing, Version, boottime,
+    MAX_CONFIG_BYTES, MemberData, Record, Status, SyncState, Timing, Version, boottime,
 };
 use serde_json::{Map, Value};
 use std::time::Duration;
@@ -22,6 +22,7 @@ const FAILSAFE: &str = r#"{"pg1":"http://h:1/patroni","pg2":"http://h:2/patroni"
 const CONFIG: &str = r#"{"ttl":20,"loop_wait":2,"retry_timeout":3,"postgresql":{"parameters":{"b":1,"a":"\u00e4"}}}"#;
 /// Patroni has no such record.
 const OPERATION: &str = r#"{"id":"r1","checks":{"pg2":null,"pg1":"\u00e4"}}"#;
+const EVENTS: &str = r#"[{"what":"pg1 died"}]"#;
 const SYSTEM_ID: &str = "7711467298858918990";
 
 fn config(text: &str) -> Map<String, Value> {
@@ -43,6 +44,7 @@ pub(super) async fn write_all(dcs: &dyn Dcs) {
     dcs.write_sync(&SyncState::parse(SYNC), Expect::Absent, soon()).await.expect(what);
     dcs.write_failover(&Failover::parse(FAILOVER), Expect::Absent, soon()).await.expect(what);
     dcs.write_history(&History::parse(HISTORY), soon()).await.expect(what);
+    dcs.write(Record::Events(EVENTS), Expect::Absent, soon()).await.expect(what);
     dcs.write_failsafe(&Failsafe::parse(FAILSAFE).expect("an object"), soon()).await.expect(what);
 }
 
@@ -74,6 +76,7 @@ pub async fn every_record_comes_back(harness: &dyn Harness) -> Outcome {
         assert_eq!(view.sync.map(|stored| stored.value), Some(SyncState::parse(SYNC)));
         assert_eq!(view.failover.map(|stored| stored.value), Some(Failover::parse(FAILOVER)));
         assert_eq!(view.history, History::parse(HISTORY));
+        assert_eq!(view.events.map(|stored| stored.value), Some(EVENTS.into()));
         assert_eq!(view.failsafe, Failsafe::parse(FAILSAFE));
     }
     // Quotes grow most on their way to a store.
@@ -116,7 +119,7 @@ pub async fn the_bytes_are_patronis(harness: &dyn Harness) -> Outcome {
     Ok(())
 }
 
-/// Runs one compare-and-set on the record under test, so that all four records go through the same
+/// Runs one compare-and-set on the record under test, so that all these records go through the same
 /// checks.
 async fn set(
     dcs: &dyn Dcs,
@@ -129,6 +132,7 @@ async fn set(
         "operation" => {
             dcs.write_operation(&config(&format!("{{\"n\":{n}}}")), expect, soon()).await
         }
+        "events" => dcs.write(Record::Events(&format!("[{n}]")), expect, soon()).await,
         "failover" => {
             let candidate = Some(format!("m{n}").as_str().into());
             dcs.write_failover(&Failover { candidate, ..Failover::default() }, expect, soon()).await
@@ -144,6 +148,7 @@ fn version_of(view: &ClusterView, what: &str) -> Option<Version> {
     match what {
         "config" => view.config.as_ref().map(|stored| stored.version),
         "operation" => view.operation.as_ref().map(|stored| stored.version),
+        "events" => view.events.as_ref().map(|stored| stored.version),
         "failover" => view.failover.as_ref().map(|stored| stored.version),
         _ => view.sync.as_ref().map(|stored| stored.version),
     }
@@ -153,7 +158,7 @@ fn version_of(view: &ClusterView, what: &str) -> Option<Version> {
 pub async fn compare_and_set_compares(harness: &dyn Harness) -> Outcome {
     let case = TestStore::healthy(harness).await;
     let (a, b) = case.pair().await;
-    for what in ["config", "operation", "failover", "sync"] {
+    for what in ["config", "operation", "events", "failover", "sync"] {
         for absent in [Version(0), Version(1)] {
             let answer = set(&*a, what, 1, Expect::Version(absent)).await;
             assert_conflict(&format!("{what}: {absent:?} of a missing key"), answer);

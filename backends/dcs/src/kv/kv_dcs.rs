@@ -60,7 +60,12 @@ impl<S: KvStore> KvDcs<S> {
 
 /// True if the view shows a cluster. The removal of a cluster leaves its Pods, and the key `history`.
 fn has_records(view: &ClusterView) -> bool {
-    let records = ClusterView { history: History::default(), pending_pods: None, ..view.clone() };
+    let records = ClusterView {
+        history: History::default(),
+        events: None,
+        pending_pods: None,
+        ..view.clone()
+    };
     records != ClusterView::default()
 }
 

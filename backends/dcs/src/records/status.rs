@@ -41,6 +41,9 @@ pub struct Status {
     /// Only hathi writes this, and only until `history` has reached that timeline.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub reservation: Option<Reservation>,
+    /// Only hathi writes this: the position at which a leader has released the lock because its agent was stopped.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub stopped_at: Option<Lsn>,
 }
 
 /// The number of a timeline that the owner of the leader lock has taken before its promotion.
@@ -63,6 +66,12 @@ impl Status {
     /// True if the leader has said that all its commits wait. Otherwise `/sync` does not show what a failover loses.
     pub fn do_commits_wait(&self) -> bool {
         self.synchronous_commits == Some(SynchronousCommits::All)
+    }
+
+    /// True if the last leader has released the lock because its agent was stopped. Other programs may keep the field
+    /// when they write a later position.
+    pub fn is_leader_stopped(&self) -> bool {
+        self.stopped_at == Some(self.optime)
     }
 
     /// False if the leader has said that a missing standby holds up none of its ordinary commits.
@@ -102,7 +111,7 @@ impl Status {
                 };
                 let current_site = map.get("current_site").and_then(Value::as_str);
                 let current_site = current_site.filter(|site| !site.is_empty()).map(str::to_owned);
-                let archived = unpack(map.get("archived")).and_then(|lsn| lsn.as_u64()).map(Lsn);
+                let lsn = |key| unpack(map.get(key)).and_then(|lsn| lsn.as_u64()).map(Lsn);
                 let synchronous_commits =
                     map.get("synchronous_commits").and_then(|it| Deserialize::deserialize(it).ok());
                 let reservation =
@@ -112,9 +121,10 @@ impl Status {
                     slots,
                     retain_slots,
                     current_site,
-                    archived,
+                    archived: lsn("archived"),
                     synchronous_commits,
                     reservation,
+                    stopped_at: lsn("stopped_at"),
                 }
             }
             _ => Self::default(),

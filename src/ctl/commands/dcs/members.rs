@@ -118,6 +118,7 @@ pub async fn remove(
         let question = format!("{effect}; its data stay. Without it, {rest}. Remove {name}?");
         confirm(context, force, &question).await?;
     }
+    cluster.note_request(hathi_model::event_log::EventKind::Member).await;
     admin.remove_member(server, cluster.deadline()).await.map_err(admin_error)?;
     let is_removed = |view: &ClusterView| {
         let is_listed = view

@@ -136,6 +136,7 @@ async fn remove_by_record(
         Ok(())
     });
     change.await?;
+    cluster.note_request(hathi_model::event_log::EventKind::Member).await;
     lower_node_count(cluster, &name).await?;
     if let Some(member) = running
         && !wait_for_end(context, member).await

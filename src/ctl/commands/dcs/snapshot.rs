@@ -7,6 +7,7 @@ use crate::outcome::{CtlError, Outcome};
 use hathi_dcs::{
     ClusterView, DcsError, Expect, History, MASK, check_config, masked_paths, timestamp,
 };
+use hathi_model::event_log::{self, ClusterEvent};
 use hathi_model::operation::Operations;
 use hathi_process::owner;
 use serde::de::DeserializeOwned;
@@ -44,6 +45,8 @@ pub(super) struct Snapshot {
     pub operation: Option<Map<String, Value>>,
     /// As the DCS has it.
     history: String,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    events: Vec<ClusterEvent>,
 }
 
 impl Snapshot {
@@ -67,6 +70,7 @@ impl Snapshot {
             config: (*config.value).clone(),
             operation: view.operation.as_ref().map(|stored| stored.value.clone()),
             history: view.history.to_wire(),
+            events: event_log::events_of(view),
         })
     }
 
@@ -111,7 +115,12 @@ impl Snapshot {
         if !history.entries.is_empty() {
             dcs.write_history(&history, cluster.deadline()).await?;
         }
-        Ok(())
+        let add = |all: &mut _| self.events.iter().for_each(|it| event_log::add(all, it.clone()));
+        match event_log::update(&**dcs, chrono::Utc::now(), cluster.deadline(), add).await {
+            // The REST API takes the configuration, and no events.
+            Ok(()) | Err(DcsError::NotRetriable { .. }) => Ok(()),
+            Err(error) => Err(error.into()),
+        }
     }
 }
 

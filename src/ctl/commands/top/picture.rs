@@ -331,6 +331,21 @@ Switch over from p1 to p2?  y: yes   n: no
     }
 
     #[test]
+    fn a_stored_event_is_shown_once_as_it_is_now() {
+        let mut state = state();
+        for what in ["p2 died", "PostgreSQL crashed on p2"] {
+            let events = json!([{"at": "2026-11-24T12:00:00Z", "kind": "failover", "what": what, "writes_stopped_ms": 2000}]);
+            state.observe(
+                Ok(complete_cluster(&[("events", Some(events))])),
+                Duration::from_secs(160),
+            );
+            let text = drawn(&state, 80, 24);
+            assert!(text.contains(&format!("{what}; writes stopped for 2 s")), "{text}");
+            assert_eq!(text.matches("writes stopped").count(), 1, "{text}");
+        }
+    }
+
+    #[test]
     fn an_old_view_is_marked() {
         let mut state = state();
         let error = crate::outcome::CtlError::refused("no answer from etcd");

@@ -4,6 +4,7 @@
 use super::changes;
 use super::lag_history::LagHistory;
 use super::operation::Operation;
+use crate::commands::events;
 use crate::commands::health::{self, Health};
 use crate::model::cluster_health::pending_restarts;
 use crate::model::dynamic_settings::is_paused;
@@ -13,6 +14,7 @@ use crate::output::cluster_table;
 use crate::plan;
 use chrono::{DateTime, Local};
 use hathi_dcs::{ClusterView, HistoryEntry, MemberName, timestamp};
+use hathi_model::event_log::events_of;
 use hathi_rest::cluster::{Lag, MemberDocument};
 use hathi_rest::survival::SurvivalDocument;
 use serde_json::Value;
@@ -57,6 +59,9 @@ pub struct MemberRow {
 /// Something that happened, with the local time.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TopEvent {
+    time: DateTime<Local>,
+    /// It is from the store, where it may still change, and not an observation of this program.
+    is_stored: bool,
     pub at: String,
     pub text: String,
 }
@@ -102,21 +107,14 @@ pub struct TopState {
 }
 
 impl TopState {
-    /// Begins with the first view. The history of the cluster gives the first events.
+    /// Begins with the first view.
     pub fn new(cluster: &str, view: ClusterView) -> Self {
         let mut state = Self {
             cluster: cluster.to_owned(),
             survival: SurvivalDocument::of(&view),
             rows: rows(cluster, &view),
             lags: LagHistory::default(),
-            events: view
-                .history
-                .promotions()
-                .iter()
-                .rev()
-                .take(MAX_EVENTS)
-                .map(history_event)
-                .collect(),
+            events: VecDeque::new(),
             outdated: None,
             question: None,
             notice: None,
@@ -124,6 +122,7 @@ impl TopState {
             selected: None,
             view,
         };
+        state.show_stored_events();
         state.add_lags(Duration::ZERO);
         state
     }
@@ -138,6 +137,7 @@ impl TopState {
                 self.rows = rows(&self.cluster, &view);
                 self.survival = SurvivalDocument::of(&view);
                 self.view = view;
+                self.show_stored_events();
                 if self.outdated.take().is_some() {
                     self.add_event("the cluster can be read again".to_owned());
                 }
@@ -158,8 +158,15 @@ impl TopState {
         self.lags.add(at, lags);
     }
 
+    fn show_stored_events(&mut self) {
+        self.events.retain(|event| !event.is_stored);
+        self.events.extend(stored_events(&self.view));
+        self.events.make_contiguous().sort_by_key(|event| std::cmp::Reverse(event.time));
+        self.events.truncate(MAX_EVENTS);
+    }
+
     fn add_event(&mut self, text: String) {
-        self.events.push_front(TopEvent { at: format_time(&Local::now()), text });
+        self.events.push_front(TopEvent::new(Local::now(), text, false));
         self.events.truncate(MAX_EVENTS);
     }
 
@@ -277,20 +284,29 @@ impl TopState {
     }
 }
 
-/// Returns the time as events show it.
-fn format_time(at: &DateTime<Local>) -> String {
-    at.format("%m-%d %H:%M:%S").to_string()
+impl TopEvent {
+    fn new(time: DateTime<Local>, text: String, is_stored: bool) -> Self {
+        Self { time, is_stored, at: time.format("%m-%d %H:%M:%S").to_string(), text }
+    }
 }
 
-/// Describes an earlier change of the leader.
-fn history_event(entry: &HistoryEntry) -> TopEvent {
-    let at = entry.at.as_deref().and_then(|at| DateTime::parse_from_rfc3339(at).ok());
-    let at = at.map(|at| format_time(&at.with_timezone(&Local))).unwrap_or_default();
-    let text = match &entry.new_leader {
-        Some(leader) => format!("{leader} became the leader, after timeline {}", entry.timeline),
-        None => format!("timeline {} ended", entry.timeline),
+/// Returns the cluster's list of events, and the changes of the leader that are older.
+fn stored_events(view: &ClusterView) -> Vec<TopEvent> {
+    let events = events_of(view);
+    let of_history = |row: &HistoryEntry| {
+        let at = DateTime::parse_from_rfc3339(row.at.as_ref()?).ok()?;
+        let text = format!(
+            "{} became the leader, after timeline {}",
+            row.new_leader.as_ref()?,
+            row.timeline
+        );
+        events
+            .first()
+            .is_none_or(|first| at < first.at)
+            .then(|| TopEvent::new(at.into(), text, true))
     };
-    TopEvent { at, text }
+    let listed = events.iter().map(|it| TopEvent::new(it.at.into(), events::describe(it), true));
+    listed.chain(view.history.promotions().iter().filter_map(of_history)).collect()
 }
 
 /// Returns a sentence for each restart and change of the leader that is needed, requested or scheduled.

@@ -75,6 +75,8 @@ pub struct Monitor {
     waiter: Mutex<Option<(i32, u64)>>,
     /// Held while the marks of the archiver are read, so that a disk that hangs takes only one thread.
     marks_reader: Arc<tokio::sync::Mutex<()>>,
+    /// Is notified when a process of the server has crashed. The postmaster may have recovered before the next query.
+    pub crashes: Arc<tokio::sync::Notify>,
 }
 
 impl Monitor {
@@ -91,6 +93,7 @@ impl Monitor {
             waiter: Mutex::default(),
             clock_watch: Mutex::default(),
             marks_reader: Arc::default(),
+            crashes: Arc::default(),
         }
     }
 
@@ -181,8 +184,10 @@ impl Monitor {
 
     fn new_login(&self, by: Deadline) -> impl Future<Output = Result<Session, SqlError>> + use<> {
         let target = self.supervisor.reachable_settings().monitoring_target();
+        let crashes = self.crashes.clone();
         async move {
             let session = Session::open(&target, by).await?;
+            session.on_crash.get_or_init(|| crashes);
             session.run(&[monitoring::PREPARE, wal_sample::PREPARE].join(";"), by).await?;
             Ok(session)
         }
