@@ -288,6 +288,9 @@ keys! {
              whether this key names them or not. | no `none`.";
         Local "bootstrap.initdb": Options =>
             "list of options | | new cluster | Options of `initdb`, as in `[{encoding: UTF8}, data-checksums]`.";
+        Local "bootstrap.database.name": Text, "bootstrap.database.password": Text =>
+            "text | | new cluster | A database that is created after `initdb`, and the password of its owner, which has \
+             the same name. | no such key.";
         Local "bootstrap.post_bootstrap": Text, "bootstrap.post_init": Text =>
             "command | | new cluster | Runs once in the new cluster, with the superuser's connection string as its \
              argument. The second name is an older alias.";
@@ -419,6 +422,9 @@ keys! {
              PostgreSQL refuses is left out with a warning. [Some \
              parameters](../configuration.md#parameters-that-all-members-share) can be set only in the dynamic \
              configuration.";
+        Local "postgresql.default_parameters": Mapping =>
+            "mapping | | reload; some need a restart of PostgreSQL | Parameters that `parameters` overrides, also in the \
+             dynamic configuration. `hathi init` [keeps them](../configuration.md#memory-and-wal). | no such key.";
         Both "postgresql.parameters_primary": Mapping, "postgresql.parameters_replica": Mapping,
         "postgresql.parameters_standby_leader": Mapping =>
             "mapping | | reload; some need a restart of PostgreSQL | Parameters for one role, merged over \

@@ -51,11 +51,15 @@ pub(super) fn is_forced(name: &str) -> bool {
         || BOOLEAN_PARAMETERS.iter().any(|(switch, _)| *switch == name)
 }
 
-/// Merges the parameters: those that the cluster shares (checked), then the other ones of the
-/// dynamic document, then those of this node. The second result are the recovery parameters found
-/// among them.
-pub(super) fn merged(dynamic: &Reader<'_>, local: &Reader<'_>) -> (Parameters, Parameters) {
-    let (mut parameters, recovery) = without_forced(dynamic, local);
+/// Merges the parameters: those that the cluster shares (checked), then this node's defaults, the other
+/// ones of the dynamic document, and those of this node. The second result are the recovery parameters
+/// found among them.
+pub(super) fn merged(
+    defaults: &Reader<'_>,
+    dynamic: &Reader<'_>,
+    local: &Reader<'_>,
+) -> (Parameters, Parameters) {
+    let (mut parameters, recovery) = without_forced(&[defaults, dynamic, local]);
     parameters.extend(cluster_wide_parameters(dynamic));
     (parameters, recovery)
 }
@@ -75,13 +79,13 @@ pub(super) fn of_role(dynamic: &Reader<'_>, local: &Reader<'_>) -> (Parameters, 
             );
         }
     }
-    without_forced(dynamic, local)
+    without_forced(&[dynamic, local])
 }
 
 /// Merges the parameters that a member may have for itself, and returns the recovery parameters separately.
-fn without_forced(dynamic: &Reader<'_>, local: &Reader<'_>) -> (Parameters, Parameters) {
+fn without_forced(layers: &[&Reader<'_>]) -> (Parameters, Parameters) {
     let mut all = Parameters::new();
-    for reader in [dynamic, local] {
+    for reader in layers {
         // A null of the file removes the dynamic value.
         for (name, _) in reader.map().iter().filter(|(_, value)| value.is_null()) {
             all.remove(&name.to_lowercase());

@@ -172,8 +172,11 @@ pub(super) fn local_or_dynamic<'a>(
 /// Reads the keys that both documents may set.
 pub(super) fn read_merged_section(dynamic: &Reader<'_>, local: &Reader<'_>) -> Postgresql {
     let pick = |key: &str| local_or_dynamic(local, dynamic, key);
-    let (all, from_parameters) =
-        super::parameters::merged(&dynamic.get("parameters"), &local.get("parameters"));
+    let (all, from_parameters) = super::parameters::merged(
+        &local.get("default_parameters"),
+        &dynamic.get("parameters"),
+        &local.get("parameters"),
+    );
     let mut recovery_conf = parameters(&pick("recovery_conf"));
     // Patroni replaces the whole section, and does not merge the two.
     if !from_parameters.is_empty() {

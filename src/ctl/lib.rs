@@ -25,7 +25,7 @@ use connection::Context;
 pub use connection::node_files;
 pub use console::Console;
 pub use model::copy_progress;
-pub use model::drivers::{Driver, Target};
+pub use model::drivers::{Driver, Target, with_owner};
 pub use model::schedule::parse_restore_time;
 use options::GlobalOptions;
 use outcome::{CtlError, Outcome};

@@ -31,6 +31,9 @@ pub struct InitArgs {
     /// Networks from which clients may log in, besides the nodes
     #[arg(long, value_name = "IP/BITS,...")]
     pub(super) clients: Option<String>,
+    /// Create this database and a role of the same name that owns it, also in a cluster that runs, and print their connection string
+    #[arg(long, value_name = "NAME", conflicts_with_all = ["witness", "citus_group"])]
+    pub(super) database: Option<String>,
     /// An unused IP address in the subnet of the nodes, which follows the primary; a node that joins must repeat the cluster's [default: none]
     #[arg(long, value_name = "ADDRESS|none")]
     pub(super) floating_address: Option<String>,

@@ -3,7 +3,9 @@
 
 use super::plan::{EMBEDDED, with_port};
 use super::report::WRITE;
-use super::{InitArgs, floating_address, neighbours, questions, set_floating_address};
+use super::{
+    InitArgs, database, floating_address, neighbours, questions, set_floating_address, sizing,
+};
 use anyhow::{Context, bail, ensure};
 use hathi_config::{Address, python_text};
 use hathi_ctl::console::shell_word;
@@ -31,6 +33,7 @@ pub fn is_set_up(file: &Path) -> bool {
 
 pub async fn run(args: &InitArgs, file: &Path) -> anyhow::Result<()> {
     apply(args, file).await?;
+    database::run(args, file, None).await?;
     args.report.print_unchanged(file);
     Ok(())
 }
@@ -87,6 +90,7 @@ pub async fn apply(args: &InitArgs, file: &Path) -> anyhow::Result<()> {
         );
         report.change(WRITE, what, || write_partners(file, partners))?;
     }
+    sizing::converge(args, file, &unit)?;
     if args.start {
         report.start_service(&unit)?;
         if args.floating_address.is_none() && floating_address::router_file(file).exists() {
@@ -127,6 +131,10 @@ pub fn check_cluster(args: &InitArgs, document: &Value, file: &Path) -> anyhow::
         document["citus"]["group"].clone(),
         REPLACE_NODE,
     )?;
+    ensure!(
+        args.database.is_none() || document["citus"].is_null(),
+        "--database: a Citus formation has one database, which citus.database names; leave the option out"
+    );
     let (store, advice) =
         (super::join::store_of(document), format!("run `{ctl} dcs move` (docs/change-store.md)"));
     check_same(
@@ -294,9 +302,13 @@ fn write_partners(file: &Path, partners: Value) -> anyhow::Result<()> {
         "partner_addrs",
         partners,
     );
-    let text = text.context("the file cannot be edited as YAML")?;
+    replace(file, &text.context("the file cannot be edited as YAML")?)
+}
+
+/// Replaces the file of a node with the rights of its owner.
+pub fn replace(file: &Path, text: &str) -> anyhow::Result<()> {
     let write = || {
-        Replacement::stage(file, &text).and_then(Replacement::commit).map_err(std::io::Error::other)
+        Replacement::stage(file, text).and_then(Replacement::commit).map_err(std::io::Error::other)
     };
     Ok(owner::act_as_owner_of(file, write)?)
 }

@@ -344,6 +344,7 @@ impl Invitation {
             // The section `bootstrap` is that of the member.
             has_fast_failover: false,
             starts_service: questions::starts_service(args).await?,
+            sizes: String::new(),
         })
     }
 

@@ -7,6 +7,7 @@ mod backup;
 mod balancer;
 mod citus;
 mod converge;
+mod database;
 mod files;
 mod floating_address;
 mod join;
@@ -18,6 +19,7 @@ mod rebuild;
 pub mod renew;
 mod report;
 pub mod set_floating_address;
+mod sizing;
 mod systemd;
 mod validation;
 
@@ -57,6 +59,7 @@ pub fn run(args: &InitArgs) -> anyhow::Result<()> {
         return backup::restore_data(args);
     }
     citus::check_options(args)?;
+    args.database.as_deref().map(database::check_name).transpose()?;
     let args = &args.with_secret()?;
     let runtime = crate::cli::runtime().context("the runtime cannot be started")?;
     let result = runtime.block_on(async {
@@ -179,7 +182,7 @@ async fn create_node(args: &InitArgs, invitation: Option<join::Invitation>) -> a
     check_reachable(&file, user.as_ref())?;
     if let Some(candidate) = &candidate {
         let text = candidate.adopt(&plan, &secret, &file, &text).await?;
-        return finish(&plan, &secret, &file, user.as_ref(), &text, joining_later.as_deref());
+        return finish(&plan, &secret, &file, user.as_ref(), &text, joining_later.as_deref()).await;
     }
     if invitation.is_some() && plan.has_tls {
         let mut document = adopt::parse(&text)?;
@@ -192,10 +195,11 @@ async fn create_node(args: &InitArgs, invitation: Option<join::Invitation>) -> a
             ));
         }
     }
+    (text, plan.sizes) = sizing::fit(args, &file, &text, true).unwrap_or((text, String::new()));
     let owner = user.as_ref().map(|user| (user.uid, user.gid));
     validate(&plan, &secret, &file, &text, owner)?;
     if args.report.dry_run {
-        return finish(&plan, &secret, &file, user.as_ref(), &text, None);
+        return finish(&plan, &secret, &file, user.as_ref(), &text, None).await;
     }
     let may_create = is_restored || invitation.as_ref().is_none_or(|it| it.is_new_group);
     let is_joining = args.join.is_some() && !(may_create && invitation.is_some());
@@ -228,7 +232,7 @@ async fn create_node(args: &InitArgs, invitation: Option<join::Invitation>) -> a
     if args.file.is_none() && user.is_some() {
         require_mounts(&plan, &data);
     }
-    finish(&plan, &secret, &file, user.as_ref(), &text, joining_later.as_deref())
+    finish(&plan, &secret, &file, user.as_ref(), &text, joining_later.as_deref()).await
 }
 
 /// Fails with the first problem that a failed program named.
@@ -247,7 +251,7 @@ fn ensure_success(output: &Output) -> anyhow::Result<()> {
 
 /// Prints the next steps, and starts the service. `text` is what `path` contains. `joining_later`: the other nodes, if
 /// this one has taken over a primary.
-fn finish(
+async fn finish(
     plan: &NodePlan<'_>,
     secret: &ClusterSecret,
     path: &Path,
@@ -261,6 +265,7 @@ fn finish(
         format!("{file}, with the passwords. PostgreSQL: {}", plan.bin_dir.display()),
         || Ok(()),
     )?;
+    plan.sizes.lines().for_each(|line| report.print_line(line));
     if !report.dry_run {
         print_next_steps(plan, secret, path, user, &adopt::parse(text)?, joining_later);
     } else if plan.args.backup.backup.is_some() || plan.args.backup.from_backup.is_some() {
@@ -272,5 +277,9 @@ fn finish(
             report.start_service(&floating_address::router_unit(path))?;
         }
     }
-    Ok(())
+    if let Some(name) = plan.args.database.as_ref().filter(|_| report.dry_run) {
+        report.print_line(format!("Would create the database {name}, unless it exists."));
+        return Ok(());
+    }
+    database::run(plan.args, path, Some(plan)).await
 }

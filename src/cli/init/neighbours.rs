@@ -5,7 +5,8 @@ use anyhow::{bail, ensure};
 use hathi_config::Listen;
 use hathi_ctl::node_files;
 use serde_json::Value;
-use std::path::Path;
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
 
 /// Where a node listens, and the option that chooses each port.
 const LISTENERS: [(&str, &str); 4] = [
@@ -31,7 +32,16 @@ fn listeners(document: &Value) -> impl Iterator<Item = (Listen, &'static str)> {
     })
 }
 
-/// Checks the node `own`, whose file will be `file`, against the files of other clusters in that directory and in `/etc/hathi`.
+/// Returns the files of other clusters than that of `own`, beside its `file` and in `/etc/hathi`, with their documents.
+pub fn others(own: &Value, file: &Path) -> BTreeMap<PathBuf, Value> {
+    let files =
+        [hathi_disk::parent(file), Path::new(node_files::DIRECTORY)].map(node_files::list).concat();
+    let read = |path: PathBuf| (path.clone(), with_local_file(&node_files::read(&path), &path));
+    let is_other = |(path, it): &(PathBuf, Value)| path != file && it["scope"] != own["scope"];
+    files.into_iter().map(read).filter(is_other).collect()
+}
+
+/// Checks the node `own`, whose file will be `file`, against the [`others`].
 pub fn check(own: &Value, file: &Path) -> anyhow::Result<()> {
     let own = &with_local_file(own, file);
     let listen = own["postgresql"]["listen"].as_str().and_then(|it| Listen::parse(it, None));
@@ -42,14 +52,9 @@ pub fn check(own: &Value, file: &Path) -> anyhow::Result<()> {
         "{}: postgresql.listen leaves out the floating address; remove that key",
         file.with_extension("local.yml").display()
     );
-    let files =
-        [hathi_disk::parent(file), Path::new(node_files::DIRECTORY)].map(node_files::list).concat();
-    let mut others =
-        Vec::from_iter(files.iter().map(|it| (it, with_local_file(&node_files::read(it), it))));
-    others.retain(|(path, other)| *path != file && other["scope"] != own["scope"]);
-    let mut taken = Vec::from_iter(
-        others.iter().map(|it| &it.1).chain([own]).flat_map(listeners).map(|it| it.0.port),
-    );
+    let others = others(own, file);
+    let mut taken =
+        Vec::from_iter(others.values().chain([own]).flat_map(listeners).map(|it| it.0.port));
     for (path, other) in &others {
         let shown = path.display();
         ensure!(

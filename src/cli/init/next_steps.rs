@@ -95,10 +95,12 @@ pub(super) fn print_next_steps(
     let name = superuser["username"].as_str().unwrap_or("postgres");
     let later = joining_later.unwrap_or_default();
     let uri = plan.connection_string(name, is_verified.then_some(&tls), later);
-    report.print_line(format!(
+    if plan.args.database.is_none() {
+        report.print_line(format!(
         "\nThis connects to the primary; the password is that of the superuser in {file}:\n  psql {}",
         shell_words::quote(&uri)
     ));
+    }
     if plan.clients.is_empty() && plan.args.join.is_none() && joining_later.is_none() {
         report.print_line(format!(
             "\nOnly the nodes may log in so far. To admit applications, add their network to postgresql.pg_hba:\n  hathi ctl -c {file} edit-config"

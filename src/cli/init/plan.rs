@@ -48,6 +48,8 @@ pub struct NodePlan<'a> {
     pub chain: String,
     pub has_fast_failover: bool,
     pub starts_service: bool,
+    /// What the operator is told about memory and WAL.
+    pub sizes: String,
 }
 
 /// The files of a node with TLS.
@@ -123,6 +125,7 @@ impl NodePlan<'_> {
             fast_failover = if self.has_fast_failover { FAST_FAILOVER } else { "" },
             replication_limits = self.replication_limits().unwrap_or_default(),
             defaults = self.cluster_defaults(),
+            database = self.database_lines(secret).unwrap_or_default(),
             data_dir = path(&self.path("")),
             pgpass = path(&self.path(".pgpass")),
             permit_file = path(&self.permit_file()),
@@ -139,6 +142,16 @@ impl NodePlan<'_> {
             citus_authority = citus_authority,
             citus_rule = citus_rule,
         )
+    }
+
+    /// Returns the lines of `bootstrap.database`. Restored data bring their own roles.
+    fn database_lines(&self, secret: &ClusterSecret) -> Option<String> {
+        let name =
+            self.args.database.as_ref().filter(|_| self.args.backup.from_backup.is_none())?;
+        let password = super::database::first_password(secret, name);
+        Some(format!(
+            "\n  # The application's database, and the first password of its owner.\n  database:\n    name: \"{name}\"\n    password: \"{password}\""
+        ))
     }
 
     /// Returns the section `citus`, and the three settings by which the groups admit each other.
@@ -235,10 +248,12 @@ impl NodePlan<'_> {
         joining_later: &[String],
     ) -> String {
         let port = self.args.postgres_port();
-        let hosts: Vec<_> = match self.floating_address {
+        let mut hosts: Vec<_> = match self.floating_address {
             Some(address) => vec![with_port(&address.to_string(), port)],
             None => self.nodes().chain(joining_later).map(|host| with_port(host, port)).collect(),
         };
+        // As `hathi ctl dsn` has them.
+        hosts.sort();
         let authority = tls.map(|files| files.authority.to_string_lossy());
         hathi_ctl::Driver::Libpq.connection_string(
             hathi_ctl::Target::Primary,
@@ -273,6 +288,7 @@ impl NodePlan<'_> {
             ("--store-hosts", list(&self.store_hosts)),
             ("--tls", (!self.has_tls).then(|| "no".to_owned())),
             ("--clients", list(&self.clients)),
+            ("--database", self.args.database.clone()),
             ("--floating-address", self.floating_address.map(|address| address.to_string())),
             ("--fast-failover", is_declined.then(|| "no".to_owned())),
             ("--backup", self.args.backup.backup.clone()),

@@ -84,6 +84,7 @@ pub async fn plan<'a>(
         chain: String::new(),
         has_fast_failover,
         starts_service,
+        sizes: String::new(),
     })
 }
 
@@ -381,6 +382,7 @@ pub(super) mod tests {
             chain: String::new(),
             has_fast_failover: has_fast_failover(args, nodes).await?,
             starts_service: false,
+            sizes: String::new(),
         })
     }
 

@@ -1,8 +1,8 @@
 //! The section `bootstrap`.
 
-use crate::ToolOption;
 use crate::options::{INITDB_FORBIDDEN, Tool, custom_bootstrap, remove_forbidden, tool_options};
 use crate::reader::Reader;
+use crate::{Secret, ToolOption};
 use serde_json::{Map, Value};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -17,6 +17,8 @@ pub struct BootstrapSection {
     pub methods: Vec<CustomBootstrap>,
     /// The options of `initdb`, in the order given.
     pub initdb: Vec<ToolOption>,
+    /// The name of a database and of its owner, and the password of that role.
+    pub database: Option<(String, Option<Secret>)>,
     /// A command line.
     pub post_bootstrap: Option<String>,
     /// Lines that the bootstrap adds to `pg_hba.conf`.
@@ -74,7 +76,10 @@ pub(crate) fn read(section: &Reader<'_>) -> Option<BootstrapSection> {
     if let Err(why) = hathi_dcs::check_config(&dcs, None) {
         section.get("dcs").fail(why);
     }
+    let database = section.get("database");
+    let password = database.get("password").secret();
     Some(BootstrapSection {
+        database: database.get("name").text().map(|name| (name, password)),
         dcs,
         methods: methods.collect(),
         method,

@@ -124,6 +124,28 @@ fn keys_of_bootstrap_watchdog_and_tags() {
             r#"Some("/volume/new")"#,
         ),
         (
+            "bootstrap: {database: {name: shop, password: dummy}}",
+            |it| {
+                let database = it.bootstrap.as_ref().and_then(|it| it.database.as_ref());
+                shown(
+                    database.map(|(name, password)| (name, password.as_ref().map(Secret::expose))),
+                )
+            },
+            "None",
+            r#"Some(("shop", Some("dummy")))"#,
+        ),
+        (
+            "postgresql: {default_parameters: {work_mem: 1MB, temp_buffers: 1MB, max_wal_size: 1GB}, \
+             parameters: {temp_buffers: 3MB}}",
+            |it| {
+                let dynamic = json!({"postgresql": {"parameters": {"Work_Mem": "2MB"}}});
+                let all = effective(it, dynamic.as_object().unwrap()).0.postgresql.parameters;
+                shown(["work_mem", "temp_buffers", "max_wal_size"].map(|name| all.get(name)))
+            },
+            r#"[Some("2MB"), None, None]"#,
+            r#"[Some("2MB"), Some("3MB"), Some("1GB")]"#,
+        ),
+        (
             "watchdog: {device: /dev/watchdog7}",
             |it| shown(&it.watchdog.device),
             r#""/dev/watchdog""#,

@@ -16,6 +16,7 @@ mod health;
 mod history;
 mod list;
 mod pause;
+mod psql;
 mod query;
 mod reinit;
 mod reload;
@@ -54,6 +55,8 @@ pub enum CtlCommand {
     Dsn(dsn::DsnArguments),
     /// Run SQL on a member, by default on the leader
     Query(query::QueryArguments),
+    /// Open psql on a member, by default on the leader
+    Psql(psql::PsqlArguments),
     /// Show the history of failovers and switchovers
     History(history::HistoryArguments),
     /// Show what has happened: interruptions, changes, backups and problems
@@ -135,6 +138,7 @@ impl CtlCommand {
                     .inputs
                     .extend(arguments.apply.iter().chain(&arguments.replace).map(PathBuf::from));
             }
+            Self::Psql(_) => files.runs_postgres = true,
             Self::Query(arguments) => files.inputs.extend(arguments.file.clone()),
             Self::Dcs(dcs::DcsCommand::Restore(arguments)) => {
                 files.inputs.push(arguments.file.clone())
@@ -176,6 +180,7 @@ impl CtlCommand {
             Self::Topology(arguments) => topology::run(context, arguments).await,
             Self::Dsn(arguments) => dsn::run(context, arguments).await,
             Self::Query(arguments) => query::run(context, arguments).await,
+            Self::Psql(arguments) => psql::run(context, arguments).await,
             Self::History(arguments) => history::run(context, arguments).await,
             Self::Events(arguments) => events::run(context, arguments).await,
             Self::ShowConfig(arguments) => show_config::run(context, arguments).await,

@@ -7,7 +7,7 @@
 mod array_text;
 mod json_values;
 
-use crate::connection::{Cluster, Context};
+use crate::connection::{Cluster, Context, MemberLogin};
 use crate::operations::selection::{self, RoleFilter};
 use crate::outcome::{CtlError, Outcome};
 use crate::output::{Column, Format, Table};
@@ -91,7 +91,9 @@ pub async fn run(context: &Context<'_>, arguments: &QueryArguments) -> Result<Ou
         fallback_application_name: "Patroni ctl".to_owned(),
     };
     let cluster = super::connect(context, arguments.cluster_name.as_deref()).await?;
-    let query = Query { context, arguments, cluster, parameters, login, sql };
+    let user = login.user.as_deref().or(parameters.value("user"));
+    let of_member = MemberLogin::load(context, &cluster).filter(|it| it.is_for(user));
+    let query = Query { context, arguments, cluster, parameters, login, of_member, sql };
     let Some(pause) = pause else { return query.run_once().await };
     loop {
         // The next round may find the cluster in a better state.
@@ -149,6 +151,7 @@ struct Query<'a> {
     cluster: Cluster,
     parameters: ClientParameters,
     login: GivenLogin,
+    of_member: Option<MemberLogin>,
     sql: String,
 }
 
@@ -237,13 +240,17 @@ impl Query<'_> {
             for warning in warnings {
                 self.context.console.warn(warning);
             }
-            for target in targets {
+            // The member's login comes second, so that one that works without a password keeps its user.
+            let mut second = targets.first().and_then(|first| self.lent_target(first, &address));
+            let (mut targets, mut is_refused) = (targets.into_iter(), false);
+            while let Some(target) = targets.next().or_else(|| second.take_if(|_| is_refused)) {
                 let (host, port) = (&target.connect.host, target.connect.port);
                 let server_address = Address { host: host.clone(), port }.to_string();
                 let mut session = match self.connect(&target).await {
                     Ok(Some(session)) => session,
                     Ok(None) => continue,
                     Err(error) => {
+                        is_refused = matches!(error, SqlError::Other(_) | SqlError::Server { .. });
                         let has_password = target.connect.login.password.is_some();
                         let (member, server) = (name.clone(), format!("\"{host}\", port {port}"));
                         failure = NoAnswer::NotConnected {
@@ -266,6 +273,16 @@ impl Query<'_> {
             }
         }
         Err(failure)
+    }
+
+    /// Returns the login of this machine's member in place of one that has no password.
+    fn lent_target(&self, first: &ClientTarget, server: &ServerAddress) -> Option<ClientTarget> {
+        let login = self.of_member.as_ref().filter(|_| first.connect.login.password.is_none());
+        let mut connect = login?.target(server)?;
+        let dbname = self.login.dbname.as_deref().or(self.parameters.value("dbname"));
+        connect.dbname = dbname.map_or(connect.dbname, str::to_owned);
+        connect.options.clone_from(&first.connect.options);
+        Some(ClientTarget { connect, session: first.session.clone() })
     }
 
     /// Connects. `None`: the server is not in recovery, or is, against what its role says.

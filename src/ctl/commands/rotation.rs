@@ -59,6 +59,11 @@ pub async fn run(
         "Give the passwords in {} to your own programs that use them, and run `hathi init --balancer pgbouncer` again for each PgBouncer.",
         path.display()
     ));
+    for role in owners(&file, &path).into_iter().filter(|_| kind == RotationKind::Secret) {
+        console.print_line(format!(
+            "The role {role} keeps its password, which may follow from the old secret; change it with \\password in psql, and in your application."
+        ));
+    }
     for witness in witnesses(&view) {
         console.print_line(format!(
             "Copy raft.password into the file of {}, which needs it if it loses its data directory.",
@@ -132,6 +137,18 @@ async fn rotate(
     operation.finish();
     result.map_err(|why| CtlError::refused(format!("{why}; {advice}")))?;
     Ok(view)
+}
+
+/// Returns the roles of `hathi init --database` of which the node with this file knows.
+fn owners(file: &NodeFile, path: &std::path::Path) -> std::collections::BTreeSet<String> {
+    let prefix = format!("{}.", path.file_stem().unwrap_or_default().display());
+    let entries = std::fs::read_dir(hathi_disk::parent(path)).into_iter().flatten().flatten();
+    let saved = entries.filter_map(|it| {
+        Some(it.file_name().to_str()?.strip_prefix(&prefix)?.strip_suffix(".url")?.to_owned())
+    });
+    saved
+        .chain(file.document["bootstrap"]["database"]["name"].as_str().map(str::to_owned))
+        .collect()
 }
 
 fn witnesses(view: &ClusterView) -> Vec<&StoreServer> {

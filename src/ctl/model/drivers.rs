@@ -25,6 +25,14 @@ pub enum Target {
     Any,
 }
 
+/// Returns a connection string of libpq with this database, and with the role of the same name.
+pub fn with_owner(uri: &str, name: &str, password: Option<&str>) -> String {
+    let hathi_dcs::UrlParts { hosts, tail, .. } = hathi_dcs::UrlParts::of(uri);
+    let options = tail.split_once('?').unwrap_or_default().1;
+    let password = password.map(|it| format!(":{}", utf8_percent_encode(it, RESERVED)));
+    format!("postgresql://{name}{}@{hosts}/{name}?{options}", password.unwrap_or_default())
+}
+
 impl Driver {
     /// Returns a URI that finds the target among `servers`, each of which is `HOST:PORT`. `authority` is the file with
     /// which the client verifies them.

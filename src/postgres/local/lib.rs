@@ -33,6 +33,7 @@ pub use hathi_postgres_lifecycle::archive_catch_up;
 pub use hathi_postgres_programs::{probes, subprocess};
 pub use hathi_postgres_server::accepted_settings::objections;
 pub use hathi_postgres_server::monitor::checks::{ArchiveSample, WaitingCommits};
+pub use hathi_postgres_server::sql::users::missing_for_database;
 pub use hathi_postgres_server::supervisor::{PostmasterHooks, spawn};
 pub use hathi_postgres_settings as settings;
 pub use hathi_postgres_settings::known_passwords::AgentUser;

@@ -66,6 +66,9 @@ pub fn adapt(
     let mut changes = Vec::new();
     let has_tls = document["restapi"]["certfile"].is_string();
     let host = if has_tls { "hostssl" } else { "host" };
+    // The server keeps its sizes and its databases.
+    remove(&mut document["postgresql"], crate::cli::init::sizing::KEY);
+    remove(&mut document["bootstrap"], "database");
     if !found.is_standby {
         name_users(&mut document, host, &mut changes);
     }

@@ -1,4 +1,4 @@
-//! What the set-up of a balancer asks of the cluster, and changes in it.
+//! What the set-up of a balancer or of a database asks of the cluster, and changes in it.
 
 use crate::cli::init::Report;
 use anyhow::{Context, bail, ensure};
@@ -78,7 +78,7 @@ impl Cluster {
             client,
             authority_file,
         };
-        let failed = "--balancer needs a member that runs, with the certificates of `hathi init`";
+        let failed = "this needs a member that runs, with the certificates of `hathi init`";
         let listed = cluster.request(Method::GET, "cluster", None).await.context(failed)?;
         let listed: ClusterDocument = serde_json::from_value(listed).context(failed)?;
         cluster.settings = cluster.request(Method::GET, "config", None).await.context(failed)?;
@@ -172,7 +172,7 @@ impl Cluster {
     }
 
     pub fn primary(&self) -> anyhow::Result<&Address> {
-        self.primary.as_ref().context("--balancer: the cluster has no primary; run this again when it has one, and in a standby cluster after its promotion")
+        self.primary.as_ref().context("the cluster has no primary; run this again when it has one, and in a standby cluster after its promotion")
     }
 
     pub async fn open(&self, dbname: &str) -> anyhow::Result<Session> {

@@ -1,12 +1,12 @@
 //! `hathi init --balancer`: runs the distribution's HAProxy or PgBouncer with the router on this machine, for a cluster
 //! that runs. All refusals come before the first change.
 
-mod cluster;
+pub mod cluster;
 mod lookup_role;
 mod services;
 
 use super::systemd::{SYSTEM_UNITS, systemctl};
-use super::{InitArgs, converge, join, questions};
+use super::{InitArgs, converge, database, join, questions};
 use crate::cli::configuration_file;
 use anyhow::{Context, bail, ensure};
 use cluster::Cluster;
@@ -86,8 +86,9 @@ pub async fn run(args: &InitArgs, choice: Choice) -> anyhow::Result<()> {
             )
         })?;
     }
+    let writes = print_strings(args, &installation, &address, &cluster);
+    add_database(args, file.as_deref(), &cluster, &writes).await?;
     args.report.print_unchanged(&installation.directory);
-    print_strings(args, &installation, &address, &cluster);
     if balancer == Balancer::Pgbouncer && !program.keeps_prepared_statements {
         args.report.print_line(
             "This PgBouncer is older than 1.22, so a prepared statement ends with its transaction: set prepareThreshold=0 \
@@ -95,6 +96,21 @@ pub async fn run(args: &InitArgs, choice: Choice) -> anyhow::Result<()> {
         );
     }
     Ok(())
+}
+
+/// Follows `--database`. Without the `file` of a member, the application's string is that of this balancer.
+async fn add_database(
+    args: &InitArgs,
+    file: Option<&Path>,
+    cluster: &Cluster,
+    writes: &str,
+) -> anyhow::Result<()> {
+    match file {
+        Some(file) => database::run(args, file, None).await,
+        None => {
+            database::converge(args, &args.file_of(&cluster.node.cluster)?, cluster, writes).await
+        }
+    }
 }
 
 /// Returns the address for writes, as it is named and as it resolves, if this machine can listen there and on the next port.
@@ -124,6 +140,7 @@ fn choose_address(
 
 /// The cluster must learn of the removal, or the role and the address of this machine would stay.
 async fn remove(args: &InitArgs) -> anyhow::Result<()> {
+    ensure!(args.database.is_none(), "--database: remove the balancer without this option");
     let (node, chain, file) = find_node(args).await?;
     let installation = Installation::of(&questions::parse_cluster(&node.cluster)?);
     if let Some(file) = &file {
@@ -227,12 +244,13 @@ fn install(
     Ok(())
 }
 
+/// Returns the string for writes.
 fn print_strings(
     args: &InitArgs,
     installation: &Installation,
     writes: &Address,
     cluster: &Cluster,
-) {
+) -> String {
     let authority = installation.authority();
     let authority = cluster.has_tls().then(|| authority.to_string_lossy());
     let networks = Vec::from_iter(cluster.client_networks().map(|it| it.to_string()));
@@ -243,11 +261,13 @@ fn print_strings(
     };
     args.report
         .print_line(format!("\nThe balancer admits clients from {}{networks}.", writes.host));
-    for (name, port) in [("writes", writes.port), ("reads", writes.port + 1)] {
+    let [writes, _] = [("writes", writes.port), ("reads", writes.port + 1)].map(|(name, port)| {
         let server = [super::plan::with_port(&writes.host, port)];
         let text =
             Driver::Libpq.connection_string(Target::Any, None, &server, authority.as_deref());
         args.report.print_line(format!("For {name}: {text}"));
-        args.report.set_json_field(name, text.into());
-    }
+        args.report.set_json_field(name, text.as_str().into());
+        text
+    });
+    writes
 }

@@ -30,7 +30,9 @@ use hathi_postgres_server::citus::create_group;
 use hathi_postgres_server::config_files::ConfigFiles;
 use hathi_postgres_server::directory::DataDirectory;
 use hathi_postgres_server::monitor::Monitor;
-use hathi_postgres_server::sql::users::{AgentUsers, create_other_users, create_superuser};
+use hathi_postgres_server::sql::users::{
+    AgentUsers, create_database, create_other_users, create_superuser,
+};
 use hathi_postgres_server::state::ServerState;
 use hathi_postgres_server::supervisor::Supervisor;
 use hathi_postgres_settings::file_operations::{ensure_base, write_access_files};
@@ -226,19 +228,22 @@ impl Bootstrapper {
         settings: &PostgresSettings,
     ) -> Result<(), PgError> {
         create_superuser(settings, Deadline::in_ms(USERS_LIMIT_MS)).await?;
+        let is_empty = settings.bootstrap.method == BootstrapMethod::Initdb
+            && !matches!(
+                self.copy_target.preserved_bootstrap(),
+                Some(PreservedBootstrap::Restored(_))
+            );
+        if is_empty {
+            let created = create_database(settings, Deadline::in_ms(USERS_LIMIT_MS)).await;
+            created.map_err(|why| PgError::failed("bootstrap.database", why))?;
+        }
         if let Some(text) = &settings.bootstrap.post_bootstrap {
             self.run_post_bootstrap(settings, text).await?;
         }
         // The script may have taken any time.
         create_other_users(settings, Deadline::in_ms(USERS_LIMIT_MS)).await?;
         // A restored backup has the extension, and the metadata of its formation.
-        if let (Some(citus), BootstrapMethod::Initdb) =
-            (&settings.citus, &settings.bootstrap.method)
-            && !matches!(
-                self.copy_target.preserved_bootstrap(),
-                Some(PreservedBootstrap::Restored(_))
-            )
-        {
+        if let Some(citus) = settings.citus.as_ref().filter(|_| is_empty) {
             let created = create_group(settings, citus, Deadline::in_ms(CITUS_LIMIT_MS)).await;
             created.map_err(|why| PgError::failed("creating the Citus database", why))?;
         }

@@ -245,7 +245,10 @@ pub async fn restore_for_bootstrap(
     // The new timeline waits in pg_wal for the archive of the new cluster.
     let mode = if settings.repository.is_some() { "on" } else { "off" };
     let fetch = repository.command(ToolAction::FetchWal, data_dir, None);
-    let options = vec![format!("--restore_command={fetch}"), format!("--archive_mode={mode}")];
+    let mut options = vec![format!("--restore_command={fetch}"), format!("--archive_mode={mode}")];
+    // The original's machine may have been larger.
+    let size = |name| Some(format!("--{name}={}", settings.parameters.get(name)?));
+    options.extend(["shared_buffers", "max_wal_size"].into_iter().filter_map(size));
     let files = ["postgresql.conf.backup", "postgresql.conf"].map(|name| data_dir.join(name));
     let recovery = Recovery {
         settings,

@@ -43,6 +43,51 @@ pub async fn create_other_users(settings: &PostgresSettings, by: Deadline) -> Re
     work.await.map_err(|why: SqlError| PgError::failed(OPERATION, why))
 }
 
+/// Creates the database of `bootstrap.database`, and its owner.
+pub async fn create_database(settings: &PostgresSettings, by: Deadline) -> Result<(), SqlError> {
+    let Some((name, password)) = &settings.bootstrap.database else { return Ok(()) };
+    let session = quiet_session(settings, by).await?;
+    let password = password.as_ref().map(|it| it.expose());
+    for statement in missing_for_database(&session, name, password, by).await?.iter().flatten() {
+        session.run(statement, by).await?;
+    }
+    Ok(())
+}
+
+/// Returns the statements that create a role, and a database of the same name that it owns; `None` for what exists.
+/// Other callers wait until the session has ended.
+///
+/// # Errors
+/// The database belongs to another role, or the server does not answer.
+pub async fn missing_for_database(
+    session: &Session,
+    name: &str,
+    password: Option<&str>,
+    by: Deadline,
+) -> Result<[Option<String>; 2], SqlError> {
+    let (text, word) = (literal(name), identifier(name));
+    session
+        .run(&format!("SELECT pg_advisory_lock(hashtext('hathi'), hashtext({text}))"), by)
+        .await?;
+    let sql = format!(
+        "SELECT (SELECT oid FROM pg_roles WHERE rolname = {text}), \
+         (SELECT pg_get_userbyid(datdba) FROM pg_database WHERE datname = {text})"
+    );
+    let row = session.row(&sql, by).await?;
+    if let Some(owner) = row.get(1).filter(|owner| *owner != name) {
+        return Err(SqlError::Other(format!(
+            "the database {name} exists, and belongs to {owner:?}; choose another name, or change its owner"
+        )));
+    }
+    // The server gets only a hash, so no log has the password.
+    let hash = password.map(|it| postgres_protocol::password::scram_sha_256(it.as_bytes()));
+    let hash = hash.map_or("NULL".to_owned(), |it| literal(&it));
+    Ok([
+        row.get(0).is_none().then(|| format!("CREATE ROLE {word} LOGIN PASSWORD {hash}")),
+        row.get(1).is_none().then(|| format!("CREATE DATABASE {word} OWNER {word}")),
+    ])
+}
+
 /// Creates a user that may call the functions that pg_rewind needs, and nothing else.
 pub async fn create_rewind_user(
     session: &Session,

@@ -51,6 +51,13 @@ async fn one_option_gives_one_address() {
         assert!(said.contains("\"changed\":false"), "{said}");
     }
 
+    // On an application's machine, the string leads through its PgBouncer.
+    machines
+        .run(4, "hathi init --balancer pgbouncer --join 10.0.0.3 --database billing </mnt/secret")
+        .await;
+    let string = "$(grep @10.0.0.4:5000/ /etc/hathi/main.billing.url)";
+    machines.run(4, &format!("psql -w \"{string}\" -c 'CREATE TABLE bills ()'")).await;
+
     // Neither balancer has heard of the role, the database, or the member that joins.
     machines.sql(1, "CREATE ROLE app LOGIN PASSWORD 'dummy'").await;
     machines.sql(1, "CREATE DATABASE shop").await;
@@ -59,7 +66,10 @@ async fn one_option_gives_one_address() {
         machines.shows(5, &ask(host, 5000), "10.0.0.1|f").await;
         machines.shows(5, &ask(host, 5001), "|t").await;
     }
-    machines.run(5, "hathi init --yes --start --join 10.0.0.1 </mnt/secret").await;
+    machines
+        .run(5, "hathi init --yes --start --join 10.0.0.1 --database billing </mnt/secret")
+        .await;
+    machines.run(5, "psql -w \"$(cat /etc/hathi/main.billing.url)\" -c 'TABLE bills'").await;
     machines.shows(1, "hathi ctl list | grep -c 'Quorum Standby'", "3").await;
     machines.run(1, "hathi ctl switchover --candidate db5 --force").await;
     for host in [2, 4] {

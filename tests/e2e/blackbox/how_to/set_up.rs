@@ -18,12 +18,11 @@ async fn the_tutorial() {
     let mut machines = Machines::new();
     let mut page = Runbook::open("get-started.md");
     // tests/scripts/package-smoke installs the package, and demo.rs runs the demo.
-    let [_install, version] = steps(&mut page, "1. Install hathi and PostgreSQL");
+    page.blocks("1. Install hathi and PostgreSQL");
     page.blocks("If you have only one machine");
     for n in ALL {
         machines.boot(n);
         machines.run(n, "rm -r /usr/lib/postgresql/17").await;
-        machines.type_block(n, &version).await;
     }
 
     // The page shows what a terminal gets.
@@ -31,54 +30,37 @@ async fn the_tutorial() {
     let said = machines.type_block(1, &first.in_terminal()).await;
     let secret = said.lines().skip_while(|line| !line.contains("this secret")).nth(1).unwrap();
     machines.write(1, "/mnt/secret", secret.trim()).await;
-    machines
-        .type_block(
-            2,
-            &join.with("hathi init", "echo Secret of the cluster:; </mnt/secret hathi init"),
-        )
-        .await;
+    machines.type_block(2, &join).await;
     let third = said.lines().rfind(|line| line.contains("hathi init --join")).unwrap();
     machines.run(3, &format!("{} </mnt/secret", third.trim())).await;
-    machines.follow(&mut page, "3. Look at the cluster", &[1]).await;
     machines.lead(3).await;
 
-    let [show, variables, write] = steps(&mut page, "4. Connect and write a row");
-    let password = password(&machines, SUPERUSER).await;
-    machines.type_block(1, &show).await;
-    let variables = variables.with("482b329913470fb60ce599a09e5397e3", &password);
-    machines.write(1, "variables", &variables.commands.join("\n")).await;
-    let psql = ". ./variables; psql";
-    machines.type_block(1, &write.with("psql", psql)).await;
+    let [migrate] = steps(&mut page, "3. Migrate the application");
+    let table =
+        r#"sh -c 'psql -w "$DATABASE_URL" -c "CREATE TABLE django_migrations AS SELECT 7"'"#;
+    machines.shows(1, "psql -w \"$(cat /etc/hathi/main.shop.url)\" -c ''", "").await;
+    machines.type_block(1, &migrate.with("python manage.py migrate", table)).await;
+    machines.follow(&mut page, "4. Verify a backup", &[1]).await;
 
-    let [switch, write] = steps(&mut page, "5. Switch over to another machine");
-    // Only a terminal gets the plan. It shows the answers when they are typed, which is before the questions here.
-    let command = "hathi ctl switchover --candidate db2";
-    let answered = |last| {
-        format!(
-            r"printf '\n\n{last}\n' | script -qc '{command}' /dev/null | sed -E 's/(db3|now)]: /&\n/g'"
-        )
-    };
-    // A reader is slower than this test, and finds standbys that have caught up.
-    machines.shows(1, &format!("{} | grep -c 'can lead: 0 bytes'", answered('n')), "2").await;
-    machines.type_block(1, &switch.with(command, &answered('y'))).await;
-    machines.type_block(1, &write.with("psql", psql)).await;
+    let [switch, ask] = steps(&mut page, "Try a failure");
+    machines.shows(1, "hathi ctl list | grep -c 'Quorum Standby'", "2").await;
+    machines.type_block(1, &switch).await;
+    machines.is_healthy_under(2).await;
     machines.run(1, "hathi ctl edit-config --force -p work_mem=7MB").await;
     machines.has(2, "SHOW work_mem", "7MB").await;
     machines.run(2, "grep 'contains errors' /mnt/db2.log # exit status 1").await;
     machines.has(2, "SELECT count(*) FROM pg_settings WHERE pending_restart", "0").await;
 
-    let [write, list] = steps(&mut page, "6. Cut the power of the leader");
     machines.shows(1, "hathi ctl list", "Fast failover: on, armed").await;
     machines.cut_power(2).await;
-    machines.shows(1, &format!("{psql} \"$DB\" -c ''"), "").await;
-    machines.type_block(1, &write.with("psql", psql)).await;
-    machines.type_block(1, &list).await;
-
-    let [wait, read] = steps(&mut page, "7. Bring the machine back");
+    let write =
+        "psql -w \"$(cat /etc/hathi/main.shop.url)\" -c 'INSERT INTO django_migrations VALUES (8)'";
+    machines.shows(1, write, "INSERT").await;
+    machines.type_block(1, &ask).await;
     machines.power_on(2).await;
-    machines.type_block(1, &wait).await;
-    machines.has(2, "SELECT count(*) FROM notes", "3").await;
-    machines.type_block(2, &read).await;
+    machines
+        .shows(2, "hathi ctl psql -m db2 -d shop -c 'TABLE django_migrations' -- -At", "7\n8")
+        .await;
 }
 
 /// Returns a cluster with HAProxy on db4 and PgBouncer on db5. Clients on both machines have the password.
@@ -287,6 +269,12 @@ async fn a_running_server_and_its_standby() {
     machines.type_block(3, &join.with("10.0.0.2", "10.0.0.3")).await;
     machines.follow(&mut page, "3. Check the cluster", &[1]).await;
     machines.run(2, &format!("test -e {data}/not-copied-again")).await;
+
+    // The servers keep their sizes, and so does the one that has joined.
+    for n in ALL {
+        assert!(machines.configuration(n).await["postgresql"]["default_parameters"].is_null());
+    }
+    machines.run(3, "hathi init --yes --database shop; hathi ctl psql -d shop -c ''").await;
 
     // A purge of the package runs this.
     for n in [1, 2] {

@@ -102,6 +102,8 @@ fn a_refusal_and_a_dry_run_leave_the_machine_as_it_was() {
     for (options, expected) in [
         ("--name other", "dcs remove"),
         ("--tls no", "turn-tls-on"),
+        ("--database 'a;b'", "cannot be used"),
+        ("--database postgres", "is reserved"),
         ("--store etcd", "dcs move"),
         ("--clients none", "edit-config"),
         ("--fast-failover no", "edit-config"),
@@ -123,4 +125,92 @@ fn a_refusal_and_a_dry_run_leave_the_machine_as_it_was() {
 
     machines.run(0, "hathi renew-certificate hathi-main.yml --days 20", "").unwrap();
     assert_eq!([(); 2].map(|()| machines.converge(0, "")), [Ok(true), Ok(false)]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_application_gets_its_database_and_an_operator_types_no_password() {
+    let machines = Machines::new();
+    let options = "--nodes 127.0.0.1,127.0.0.2 --database shop";
+    assert_eq!([0, 1, 0].map(|n| machines.converge(n, options)), [Ok(true), Ok(true), Ok(false)]);
+    let _agents = [0, 1].map(|n| {
+        Process::start(machines.shell(n, "hathi hathi-main.yml"), &machines.home(n).join("log"))
+    });
+    machines.wait_for_output("wait all-streaming", "all replicas stream").await;
+    let ctl = |n, words: &str| machines.run(n, &format!("hathi ctl -c hathi-main.yml {words}"), "");
+    let as_owner = |name: &str, sql: &str| {
+        machines.run(0, &format!("psql -wXAtq \"$(cat hathi-main.{name}.url)\" -c '{sql}'"), "")
+    };
+    as_owner("shop", "CREATE TABLE orders AS SELECT 7").unwrap();
+    assert!(as_owner("shop", "TABLE pg_authid").unwrap_err().contains("permission denied"));
+
+    for (n, role, expected) in [(0, "primary", "f"), (1, "primary", "f"), (0, "replica", "t")] {
+        let ask = format!("-r {role} -c 'SELECT pg_is_in_recovery()'");
+        assert_eq!(ctl(n, &format!("psql {ask} -- -wXAt")), Ok(format!("{expected}\n")));
+        assert!(ctl(n, &format!("query {ask}")).unwrap().ends_with(&format!("\n{expected}\n")));
+    }
+    for command in
+        ["psql -U shop -c '' -- -w", "query -U shop -c ''", "psql -c '' -- -wh localhost"]
+    {
+        assert!(ctl(0, command).is_err(), "{command}");
+    }
+    assert!(ctl(0, "psql -m nobody").unwrap_err().contains("has no member nobody"));
+    ctl(0, "edit-config --force -p maintenance_work_mem=77MB").unwrap();
+    machines.wait_for_output("query -c 'SHOW maintenance_work_mem'", "77MB").await;
+
+    assert_eq!(machines.converge(0, options), Ok(false));
+    for (more, is_changed) in [("--dry-run", true), ("", true), ("", false)] {
+        assert_eq!(machines.converge(0, &format!("--database billing {more}")), Ok(is_changed));
+    }
+    as_owner("billing", "CREATE TABLE bills ()").unwrap();
+    let saved =
+        || std::fs::read_to_string(machines.home(0).join("hathi-main.billing.url")).unwrap();
+    let said = machines.run(0, "hathi init -y --database billing", "").unwrap();
+    assert!(said.contains("//billing@127.0.0.1:") && saved().contains("//billing:"), "{said}");
+
+    let said = ctl(0, "rotate-secret --force").unwrap();
+    assert!(
+        said.contains("The role billing keeps") && said.contains("The role shop keeps"),
+        "{said}"
+    );
+    let again = || machines.run(0, "hathi init --json --database billing", "").unwrap();
+    assert!(again().contains("\"changed\":false") && saved().contains("//billing:"));
+
+    // The password that an operator has set stays, and the string has no wrong one.
+    as_owner("billing", "ALTER ROLE billing PASSWORD $$dummy$$").unwrap();
+    assert!(again().contains("not known here"));
+    assert!(saved().contains("//billing@"), "{}", saved());
+    let line = "env PGPASSWORD=dummy hathi ctl -c hathi-main.yml psql -U billing -c 'TABLE bills'";
+    machines.run(0, line, "").unwrap();
+
+    ctl(0, "psql -c 'CREATE DATABASE other'").unwrap();
+    assert!(
+        machines.run(0, "hathi init -y --database other", "").unwrap_err().contains("belongs to")
+    );
+    assert!(!ctl(0, "psql -c '\\du'").unwrap().contains("other"));
+}
+
+#[test]
+fn the_clusters_of_a_machine_share_its_memory() {
+    let machines = Machines::new();
+    let buffers = |name: &str| {
+        let text = std::fs::read_to_string(machines.home(0).join(format!("hathi-{name}.yml")));
+        let file = hathi_config::parse_yaml("", &text.unwrap()).unwrap();
+        let value = file["postgresql"]["default_parameters"]["shared_buffers"].as_str().unwrap();
+        value.trim_end_matches("MB").parse::<u64>().unwrap()
+    };
+    assert_eq!(machines.converge(0, ""), Ok(true));
+    let alone = buffers("main");
+    let [a, b, c] = [(); 3].map(|()| hathi_test_support::ports::free_port());
+    let second = format!(
+        "hathi init -y --cluster shop --address 127.0.0.1 --postgres-port {a} --api-port {b} --raft-port {c}"
+    );
+    let said = machines.run(0, &second, "").unwrap();
+    assert!(
+        said.contains(&format!("one of 2 servers here: shared_buffers {}MB", alone / 2)),
+        "{said}"
+    );
+    assert_eq!([buffers("main"), buffers("shop")], [alone, alone / 2]);
+    machines.run(0, super::line_after(&said, "smaller share"), "").unwrap();
+    assert_eq!(buffers("main"), alone / 2);
+    assert_eq!(machines.converge(0, ""), Ok(false));
 }

@@ -82,6 +82,7 @@ impl Cluster {
                 "restapi": {"authentication": {"username": rest::USER, "password": rest::PASSWORD}},
                 "postgresql": {
                     "authentication": {"superuser": {"password": sql::SUPERUSER_PASSWORD}},
+                    "default_parameters": null,
                     "parameters": {"shared_buffers": "16MB"},
                 },
             }),

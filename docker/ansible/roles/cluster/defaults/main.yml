@@ -10,6 +10,8 @@ hathi_postgresql_version: 15
 
 # The networks from which applications may log in. If there are any, they replace postgresql.pg_hba.
 hathi_clients: []
+# A database, and a role of the same name that owns it. Each host gets their connection string in /etc/hathi/CLUSTER.NAME.url.
+hathi_database: ""
 # An unused address of the nodes' subnet, or none to remove it. If it is empty, the cluster keeps what it has.
 hathi_floating_address: ""
 # haproxy or pgbouncer on each node, with port 5000 for writes and 5001 for reads, or none to remove it.

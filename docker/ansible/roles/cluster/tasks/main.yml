@@ -79,3 +79,10 @@
     argv: [init]
     options: {cluster: "{{ hathi_cluster }}", balancer: "{{ hathi_balancer }}"}
   when: hathi_balancer | length > 0 and not (ansible_check_mode and (hathi_balancer_package is changed or not hathi_before.stat.exists))
+
+# The string names the members or their balancers, so it needs all of them.
+- name: Create the application's database
+  hathi.postgresql.hathi:
+    argv: [init]
+    options: {cluster: "{{ hathi_cluster }}", database: "{{ hathi_database }}"}
+  when: hathi_database | length > 0 and hathi_active_hosts == groups[hathi_group] and (hathi_before.stat.exists or not ansible_check_mode)
