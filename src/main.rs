@@ -62,7 +62,7 @@ fn main() -> ExitCode {
     match done {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            eprintln!("hathi: {error:#}");
+            eprintln!("{}hathi: {error:#}", hathi_process::systemd::error_prefix());
             ExitCode::FAILURE
         }
     }

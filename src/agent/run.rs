@@ -489,7 +489,7 @@ fn start_member_tasks(agent: &Agent, signals: Signals, replace_requests: Signal)
         "heartbeats",
         hathi_ha::run_heartbeats(ports.clone(), agent.heartbeats.clone(), events.clone()),
     );
-    tasks.spawn("DCS watch", watch_dcs(dcs.clone(), events.clone()));
+    tasks.spawn("store watch", watch_dcs(dcs.clone(), events.clone()));
     tasks.spawn(
         "leader events",
         publish_leaders(dcs.clone(), publisher.clone(), active_config.clone()),

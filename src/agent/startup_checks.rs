@@ -112,7 +112,8 @@ pub async fn wait_for_dcs(dcs: &Arc<dyn Dcs>, data_dir: &Path) -> ClusterView {
             Err(error) => {
                 let line = error_kind(&error);
                 if logged.as_ref() != Some(&line) {
-                    tracing::warn!("waiting for the DCS ({}): {error}", dcs.kind());
+                    let kind = dcs.kind().replace("raft", "embedded");
+                    tracing::warn!("waiting for the store ({kind}): {error}");
                     logged = Some(line);
                 }
             }
@@ -231,7 +232,7 @@ pub fn check_identity(
     (is_new && *local_id != cluster_id).then(|| {
         let scope = local.scope.scope();
         format!(
-            "PostgreSQL in {} does not belong to the cluster {scope}, which the DCS knows already: its system \
+            "PostgreSQL in {} does not belong to the cluster {scope}, which the store knows already: its system \
              identifier is {local_id}, the cluster's is {cluster_id}. It runs on untouched. Choose another scope, or forget \
              the old cluster if it is gone: hathi ctl remove {scope}",
             local.postgresql.data_dir.display()

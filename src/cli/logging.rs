@@ -291,6 +291,8 @@ struct LineFormat {
     /// What each line in JSON says about this member.
     member: Map<String, Value>,
     started: chrono::DateTime<chrono::Local>,
+    /// The lines go to the journal, which reads a priority at the start of each.
+    has_priority: bool,
 }
 
 impl LineFormat {
@@ -302,7 +304,27 @@ impl LineFormat {
         let static_fields = log.static_fields.clone();
         let started = chrono::Local::now();
         let member = Map::new();
-        Self { kind: log.kind, template, fields, dateformat, static_fields, member, started }
+        let has_priority = log.dir.is_none() && hathi_process::systemd::is_stderr_journal();
+        Self {
+            kind: log.kind,
+            template,
+            fields,
+            dateformat,
+            static_fields,
+            member,
+            started,
+            has_priority,
+        }
+    }
+}
+
+/// Returns the priority of syslog as the journal reads it.
+fn priority_prefix(level: Level) -> &'static str {
+    match level {
+        Level::ERROR => "<3>",
+        Level::WARN => "<4>",
+        Level::INFO => "<6>",
+        _ => "<7>",
     }
 }
 
@@ -327,6 +349,8 @@ where
         write!(asctime, "{}", time.format(&form.dateformat))?;
         let metadata = event.metadata();
         let age_ms = (time - form.started).num_milliseconds();
+        let prefix = if form.has_priority { priority_prefix(*metadata.level()) } else { "" };
+        writer.write_str(prefix)?;
         match form.kind {
             LogType::Plain => {
                 let mut message = String::new();
@@ -334,7 +358,9 @@ where
                 let message = hathi_ctl::console::escape_controls(&message);
                 let record =
                     LogLine { metadata, time, age_ms, asctime: &asctime, message: &message };
-                writer.write_str(&form.template.fill(&record))?;
+                writer.write_str(
+                    &form.template.fill(&record).replace('\n', &format!("\n{prefix}")),
+                )?;
             }
             LogType::Json => {
                 let mut own = Map::new();

@@ -34,7 +34,7 @@ pub struct ValidateConfigArgs {
     /// Ignore ports that are in use.
     #[arg(short, long)]
     pub ignore_listen_port: bool,
-    /// Do not connect to the DCS.
+    /// Do not connect to the store.
     #[arg(long)]
     pub no_connect: bool,
     /// The command is spelt `--validate-config`.

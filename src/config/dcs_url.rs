@@ -59,7 +59,7 @@ impl DcsUrl {
         let (scheme, path) =
             (scheme.map(str::to_ascii_lowercase), tail.strip_prefix('/').unwrap_or(tail));
         if login.is_some_and(|login| login.contains('/')) {
-            return Err("the URL of the DCS has a / in its password; write it as %2F".into());
+            return Err("the URL of the store has a / in its password; write it as %2F".into());
         }
         let first_port = servers
             .split(',')
@@ -135,7 +135,7 @@ impl DcsUrl {
         let namespace = path.trim_matches('/');
         if section == "redis" && namespace.parse::<u32>().is_ok() {
             return Err(format!(
-                "/{namespace} in the URL of the DCS would be a namespace, not a database of Redis; leave it out"
+                "/{namespace} in the URL of the store would be a namespace, not a database of Redis; leave it out"
             ));
         }
         let namespace = (!namespace.is_empty()).then(|| namespace.to_owned());

@@ -342,7 +342,7 @@ fn read_name(root: &Reader<'_>) -> Option<String> {
         if older.is_present() && !root.get("name").is_present() { older } else { root.get("name") };
     let name = name.required();
     if name.as_ref().is_some_and(|text| text.contains('/')) {
-        root.get("name").fail("contains a slash, which separates keys in the DCS; remove it");
+        root.get("name").fail("contains a slash, which separates keys in the store; remove it");
     }
     if name.as_deref() == Some(RESERVED_NAME) {
         root.get("name")

@@ -115,7 +115,7 @@ fn authentication(section: &Reader<'_>) -> Authentication {
     let replication = user("replication");
     if !replication.is_present() {
         users.get("replication").warn(
-            "is not defined: replicas log in as the superuser; add it with username and password",
+            "is not defined: standbys log in as the superuser; add it with username and password",
         );
     }
     Authentication {

@@ -74,7 +74,7 @@ pub(super) fn choose(root: &Reader<'_>, compiled_stores: &[&str]) -> Option<DcsS
         return None;
     }
     for other in present.iter().filter(|name| *name != chosen) {
-        root.get(other).warn(format!("ignored, because section {chosen} is used for the DCS"));
+        root.get(other).warn(format!("ignored, because section {chosen} is used for the store"));
     }
     let section = root.get(chosen);
     if !section.is_map() {

@@ -12,6 +12,7 @@ mod commands;
 mod connection;
 pub mod console;
 mod doctor;
+mod help;
 mod model;
 mod operations;
 mod options;
@@ -24,6 +25,7 @@ use commands::CtlCommand;
 use connection::Context;
 pub use connection::node_files;
 pub use console::Console;
+use help::GroupedHelp;
 pub use model::copy_progress;
 pub use model::drivers::{Driver, Target, with_owner};
 pub use model::schedule::parse_restore_time;
@@ -38,6 +40,7 @@ use std::time::Duration;
 #[derive(Clone, Debug, clap::Args)]
 // Of an option that is given twice the last value counts, as in `patronictl`.
 #[command(subcommand_required = true, arg_required_else_help = true, args_override_self = true)]
+#[command(with_groups())]
 pub struct CtlArguments {
     #[command(flatten)]
     global: GlobalOptions,

@@ -9,7 +9,7 @@ pub struct GlobalOptions {
     /// Configuration file: patronictl.yaml, or the file of a node
     #[arg(short = 'c', long, value_name = "FILE", env = "PATRONICTL_CONFIG_FILE")]
     pub config_file: Option<PathBuf>,
-    /// Address of the DCS, such as etcd3://host:2379/namespace
+    /// Address of the store, such as etcd3://host:2379/namespace
     #[arg(
         short = 'd',
         long = "dcs-url",

@@ -52,6 +52,9 @@ pub enum CtlError {
     /// As `Refused`: the DCS has Citus groups, and neither `--group` nor the configuration names one.
     #[error("{0}")]
     NeedsGroup(String),
+    /// As `Refused`: the store does not answer.
+    #[error("{0}")]
+    NoStore(String),
     /// `Error: <text>`, exit code 2: the command line is incomplete.
     #[error("{0}")]
     Usage(String),
@@ -69,7 +72,7 @@ impl CtlError {
     /// The exit code.
     pub fn exit_code(&self) -> u8 {
         match self {
-            Self::Refused(_) | Self::NeedsGroup(_) | Self::Aborted => 1,
+            Self::Refused(_) | Self::NeedsGroup(_) | Self::NoStore(_) | Self::Aborted => 1,
             Self::Usage(_) => 2,
         }
     }

@@ -102,6 +102,7 @@ pub fn log(text: &str) {
     if poll(&mut polled, Some(&Timespec::default())).is_ok()
         && polled.iter().all(|it| it.revents() == PollFlags::OUT)
     {
-        let _ = stderr.write_all(format!("hathi guard: {text}\n").as_bytes());
+        let prefix = hathi_process::systemd::error_prefix();
+        let _ = stderr.write_all(format!("{prefix}hathi guard: {text}\n").as_bytes());
     }
 }

@@ -204,7 +204,7 @@ impl Cycle<'_> {
             // may be as old as that, and another member may have led and stopped since. A renewal
             // would restore the lock without an election. (INV-8, INV-17)
             if !self.reload_view().await {
-                let why = "the leader lock has my name, and the DCS cannot be read now";
+                let why = "the leader lock has my name, and the store cannot be read now";
                 self.add_reason(Rule::LockRechecked, why);
                 return Lock::Unseen { until: None };
             }
@@ -218,7 +218,7 @@ impl Cycle<'_> {
         let renewal = self.lease.renew(self.ports, self.dcs_deadline()).await;
         match renewal {
             Ok(()) => {
-                let why = "the DCS confirms that the leader lock is mine";
+                let why = "the store confirms that the leader lock is mine";
                 self.add_reason(Rule::LockRechecked, why);
                 let is_reloaded = self.reload_view().await;
                 if before.is_some() || self.runs_as_primary_of(&previous_view) {
@@ -241,7 +241,7 @@ impl Cycle<'_> {
                 self.confirmed_lock()
             }
             Err(DcsError::NotOwner { holder }) => {
-                self.add_reason(Rule::LockLost, "the DCS says that I do not own the leader lock");
+                self.add_reason(Rule::LockLost, "the store says that I do not own the leader lock");
                 match (before, holder.or(view_holder)) {
                     (Some(_), holder) => Lock::Lost { holder },
                     (None, Some(holder)) => Lock::Other { holder },
@@ -296,7 +296,7 @@ impl Cycle<'_> {
                 true
             }
             Err(DcsError::NotOwner { holder }) => {
-                self.add_reason(Rule::LockLost, "the DCS says that I do not own the leader lock");
+                self.add_reason(Rule::LockLost, "the store says that I do not own the leader lock");
                 self.lock = Lock::Lost { holder };
                 false
             }

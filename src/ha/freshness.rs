@@ -46,7 +46,7 @@ async fn refresh_if_stale(cycle: &mut Cycle<'_>) -> Result<(), &'static str> {
     if cycle.now().since(cycle.observed_at.dcs_answered) > max_age_ms(cycle.settings.timing) {
         let before = cycle.view.clone();
         if !cycle.reload_view().await {
-            return Err("the DCS cannot be read now");
+            return Err("the store cannot be read now");
         }
         check_same_cluster(&before, &cycle.view)?;
     }

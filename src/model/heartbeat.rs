@@ -17,7 +17,7 @@ pub struct Ping {
 pub struct Heartbeat {
     /// It acts as the owner of the leader lock.
     pub has_lease: bool,
-    /// It has released the leader lock, or it has a lease from the DCS and neither relies on a failsafe promise nor
+    /// It has released the leader lock, or it has a lease from the store and neither relies on a failsafe promise nor
     /// asks for one.
     #[serde(default)]
     pub needs_no_promise: bool,

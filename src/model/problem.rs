@@ -175,7 +175,7 @@ problem_kinds! {
         "restart the agent, and report this fault of hathi with the agent's log",
     /// The DCS does not answer, or refuses writes.
     Dcs = "dcs", "this member cannot be elected, and a leader may have to stop" =>
-        "repair the DCS, and restart no agent until then: a leader that cannot get a new lease stops PostgreSQL",
+        "repair the store, and restart no agent until then: a leader that cannot get a new lease stops PostgreSQL",
     /// The files with the credentials for the DCS have changed, and cannot be used.
     DcsCredentials = "dcs_credentials", "the agent uses the old ones while they last" =>
         "correct the file, which is then used without a reload; do not restart the agent before that",

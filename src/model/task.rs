@@ -264,7 +264,20 @@ pub struct TaskReport {
 
 impl std::fmt::Display for TaskReport {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{:?}: ", self.kind)?;
+        match self.kind {
+            TaskKind::StartAsPrimary => f.write_str("Start as primary: "),
+            TaskKind::SingleUser => f.write_str("Crash recovery: "),
+            TaskKind::CopySlots => f.write_str("Copy of slots: "),
+            TaskKind::Restart { .. } => f.write_str("Restart: "),
+            TaskKind::Upgrade { .. } => f.write_str("Upgrade: "),
+            TaskKind::Bootstrap
+            | TaskKind::Clone
+            | TaskKind::Follow
+            | TaskKind::Promote
+            | TaskKind::Demote
+            | TaskKind::Rewind
+            | TaskKind::Restore => write!(f, "{:?}: ", self.kind),
+        }?;
         match &self.outcome {
             TaskOutcome::StillStarting => f.write_str("is still starting"),
             TaskOutcome::Done => f.write_str("done"),

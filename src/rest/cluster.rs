@@ -4,8 +4,11 @@ use crate::document::document;
 use crate::status::{ParameterChange, pending_restart_reason};
 use crate::survival::SurvivalDocument;
 use crate::traffic::AnnouncedSwitchover;
-use hathi_dcs::{ClusterView, CopyProgress, Lsn, Member, Role, StoreRecord, UrlParts, timestamp};
+use hathi_dcs::{
+    ClusterView, CopyProgress, Lsn, Member, MemberName, Role, StoreRecord, UrlParts, timestamp,
+};
 use hathi_model::cluster_settings::ClusterSettings;
+use hathi_model::event_log::events_of;
 use hathi_model::fast_failover::check_armed;
 use hathi_model::operation::OperationKind;
 use hathi_model::settings::{FastFailoverMode, SynchronousMode};
@@ -29,6 +32,8 @@ document! {
         slots?: Option<BTreeMap<String, u64>>,
         /// With `slots=true`: the members' slots that are retained.
         retain_slots?: Option<Vec<String>>,
+        /// With `slots=true`: the members that have no record, and are not removed.
+        gone_members?: Vec<String>,
         /// With `slots=true`, unless `fast_failover` is off.
         fast_failover?: Option<FastFailoverDocument>,
         /// With `slots=true`: the store's record of operations such as a restore. Its form may change.
@@ -211,6 +216,50 @@ pub fn records_of(view: &ClusterView) -> BTreeMap<String, String> {
         (format!("members/{}", member.name), data.to_wire())
     });
     of_cluster.chain(of_members).collect()
+}
+
+/// Returns the names of the members and witnesses that have vanished and are not removed. With an external store these
+/// are the names of their slots, which the leader keeps for `member_slots_ttl`.
+pub fn vanished_names(view: &ClusterView) -> Vec<&str> {
+    let of_store = view.store.as_ref().map(StoreRecord::gone_names).unwrap_or_default();
+    if !of_store.is_empty() {
+        return of_store;
+    }
+    let is_gone = |slot: &&str| {
+        !view.members.iter().any(|member| member.name.slot_name() == *slot)
+            && !view.is_removed(slot)
+    };
+    let slots = view.status.retain_slots.iter().map(String::as_str).filter(is_gone);
+    let Some(store) = &view.store else { return slots.collect() };
+    // The embedded store lists every member, so any other slot is that of a former name.
+    let name = |slot| {
+        let mut names = store.servers.iter().map(|server| server.name.as_str());
+        names.find(|name| MemberName::from(*name).slot_name() == slot)
+    };
+    slots.filter_map(name).collect()
+}
+
+/// Describes the members that have vanished together with their records. Their role is unknown, and is empty.
+pub fn members_without_record(view: &ClusterView) -> Vec<MemberDocument> {
+    let describe = |name: &str| {
+        // An external store has only the name of the slot, such as `db_2`.
+        let mut known = events_of(view).into_iter().rev().filter_map(|event| event.member);
+        let known = known.find(|it| view.store.is_none() && it.slot_name() == name);
+        let name = known.as_ref().map_or(name, MemberName::as_str);
+        let server = view.store.as_ref().and_then(|store| store.server(name));
+        // A server that has never told its name may be a witness.
+        let is_member = server.is_none_or(|it| !it.is_witness && it.name != it.address);
+        let host = server.and_then(|it| host_and_port(&format!("postgres://{}", it.address)));
+        (is_member && view.member(&name.into()).is_none()).then(|| MemberDocument {
+            name: name.to_owned(),
+            state: "gone".to_owned(),
+            host: host.map(|(host, _)| host),
+            ..MemberDocument::default()
+        })
+    };
+    // A cluster that only Patroni runs is shown as Patroni shows it.
+    let has_hathi = view.members.iter().any(|member| member.data.agent.is_some());
+    vanished_names(view).into_iter().filter(|_| has_hathi).filter_map(describe).collect()
 }
 
 fn member_of(view: &ClusterView, settings: &ClusterSettings, member: &Member) -> MemberDocument {

@@ -124,6 +124,14 @@ mod tests {
         let (copy, rewind, why) = (TaskKind::Clone, TaskKind::Rewind, || "no".to_owned());
         for (lock, holder, kind, outcome, lock_words, end_words) in [
             (LockState::Free, None, copy, Done, "free", "Clone: done"),
+            (
+                LockState::Free,
+                None,
+                TaskKind::Restart { primary: false },
+                Done,
+                "free",
+                "Restart: done",
+            ),
             (LockState::Mine, None, copy, Failed(why()), "mine", "Clone: failed: no"),
             (
                 LockState::Other,

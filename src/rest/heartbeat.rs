@@ -25,7 +25,7 @@ document! {
         silent_primary?: Option<String>,
         /// The ping has failed the access checks, and does not count.
         refuses_ping?: bool,
-        /// It has released the leader lock, or it has a lease from the DCS and neither relies on a failsafe promise nor
+        /// It has released the leader lock, or it has a lease from the store and neither relies on a failsafe promise nor
         /// asks for one.
         needs_no_promise?: bool,
         /// Its commits have stopped, and it leaves the leader lock to the standbys.

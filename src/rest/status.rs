@@ -94,6 +94,8 @@ document! {
         archive?: Option<ArchiveLag>,
         /// The checks that apply to this member, by name.
         checks: BTreeMap<String, CheckAge>,
+        /// The REST API of each member, as last read from the store.
+        members?: BTreeMap<String, String>,
     }
 }
 

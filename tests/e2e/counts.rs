@@ -71,6 +71,38 @@ fn ctl_reads_no_metrics() {
     assert_count(&places, 0, "add a field to DiagnosticsDocument in src/rest/status.rs");
 }
 
+#[test]
+fn messages_say_store_and_standby() {
+    // Tools search for these words of Patroni's messages.
+    let of_patroni = [
+        "DCS is not accessible",
+        "leader lock in DCS",
+        "failover key into DCS",
+        "Failing over to DCS",
+        "falling back to DCS",
+        "all information in DCS",
+        "when DCS was last",
+    ];
+    let mut places = Vec::new();
+    for (module, code) in ["src", "backends"].into_iter().flat_map(sources) {
+        let is_of_tests = |name: &String| ["conformance", "testing"].contains(&name.as_str());
+        let is_of_ctl = module.first().is_some_and(|name| name == "ctl");
+        for line in code.lines().filter(|_| !module.iter().any(is_of_tests)) {
+            let mut words = line.split(|sign: char| !sign.is_alphanumeric() && sign != '_');
+            let has_dcs =
+                words.any(|it| it == "DCS") && !of_patroni.iter().any(|it| line.contains(it));
+            let mut texts = line.split('"').skip(1).step_by(2);
+            if has_dcs
+                || (is_of_ctl
+                    && texts.any(|it| it.contains(" replicas") || it.contains(" secondary")))
+            {
+                places.push(format!("{}: {}", module.join("/"), line.trim()));
+            }
+        }
+    }
+    assert_count(&places, 0, "write store for DCS, and standby for replica or secondary");
+}
+
 /// True if the code begins with a loop whose body sleeps, or waits for a change of the store.
 fn is_waiting_loop(code: &str) -> bool {
     let mut level = 0;

@@ -13,6 +13,7 @@ mod demo;
 mod differences;
 mod guard_memory;
 mod interop;
+mod journal;
 mod layers;
 mod local_postgres;
 mod neighbours;

@@ -63,6 +63,9 @@ fn owner(holder: Option<&MemberName>) -> String {
 }
 
 impl DcsError {
+    /// The name of the embedded store in an error.
+    pub const EMBEDDED: &str = "the embedded store";
+
     /// Makes a [`DcsError::Unreachable`]; `tried_ms` is in milliseconds.
     pub fn unreachable(store: impl Into<String>, tried_ms: u64, why: impl ToString) -> Self {
         Self::Unreachable { store: store.into(), tried_ms, why: why.to_string() }

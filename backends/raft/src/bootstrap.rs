@@ -212,9 +212,9 @@ fn resume_voting(node: &RaftNode, phase: &mut VotingPhase, why: &str) {
         Ok(()) => {
             *phase = VotingPhase::Member;
             node.set_obstacle(None);
-            tracing::info!("raft: this member {why}, and may vote");
+            tracing::info!("store: this member {why}, and may vote");
         }
-        Err(error) => tracing::error!("raft: {}: {error}", node.data.path.display()),
+        Err(error) => tracing::error!("store: {}: {error}", node.data.path.display()),
     }
 }
 
@@ -263,7 +263,7 @@ pub(crate) async fn resolve_log_in_doubt(node: &RaftNode) {
 
 fn report_wait(node: &RaftNode, what: &str) {
     if node.set_obstacle(Some(what)) {
-        tracing::warn!("raft: {what}");
+        tracing::warn!("store: {what}");
     }
 }
 
@@ -379,7 +379,7 @@ pub(crate) async fn bootstrap_or_wait(node: &RaftNode) {
                 node.set_obstacle(None);
             }
             (VotingPhase::Unknown, Some(listing)) => {
-                tracing::info!("raft: the partners have a cluster already");
+                tracing::info!("store: the partners have a cluster already");
                 let listed = listing.own_id(node);
                 match begin_rejoining(node, listed) {
                     Ok(()) if listed == Some(node.id) => continue,
@@ -408,7 +408,7 @@ pub(crate) async fn bootstrap_or_wait(node: &RaftNode) {
                     round.silent.join(", ")
                 );
                 if node.set_obstacle(Some(&what)) {
-                    tracing::info!("raft: {what}");
+                    tracing::info!("store: {what}");
                 }
             }
             _ => report_wait(node, &round.describe_wait()),
@@ -433,8 +433,8 @@ async fn begin_cluster(node: &RaftNode) {
         tokio::time::sleep(ROUND_INTERVAL).await;
     }
     match node.engine.initialize(members).await {
-        Ok(()) => tracing::info!("raft: a new store was created"),
+        Ok(()) => tracing::info!("store: a new store was created"),
         // Another member was faster.
-        Err(error) => tracing::debug!("raft: {error}"),
+        Err(error) => tracing::debug!("store: {error}"),
     }
 }

@@ -132,12 +132,12 @@ struct RaftClient {
 fn for_agents_only(key: &str) -> DcsError {
     let why =
         format!("only an agent writes the key {key:?}, and this client is an operator's tool");
-    DcsError::NotRetriable { store: "raft".to_owned(), why }
+    DcsError::NotRetriable { store: DcsError::EMBEDDED.to_owned(), why }
 }
 
 /// Error for an answer to another request than this client's. No member gives one.
 fn unexpected() -> DcsError {
-    DcsError::unreachable("raft", 0, "an unexpected answer")
+    DcsError::unreachable(DcsError::EMBEDDED, 0, "an unexpected answer")
 }
 
 /// Returns the error if it is of no use to ask this member again.
@@ -204,7 +204,7 @@ impl RaftClient {
             let failures = failures.lock();
             let each = self.addrs.iter().zip(failures.iter());
             let each: Vec<_> = each.map(|(addr, why)| format!("{addr}: {why}")).collect();
-            DcsError::unreachable("raft", boottime().since(started_at), each.join("; "))
+            DcsError::unreachable(DcsError::EMBEDDED, boottime().since(started_at), each.join("; "))
         }))
     }
 
@@ -217,7 +217,7 @@ impl RaftClient {
         failures: &Mutex<Vec<String>>,
     ) -> Result<ClientResponse, DcsError> {
         let started_at = boottime();
-        let store = || format!("raft {addr}");
+        let store = || format!("the store at {addr}");
         sleep(delay).await;
         loop {
             let lacks_passwords = self.postponed.lock().is_some();
@@ -415,7 +415,11 @@ impl KvStore for RaftClient {
             let each = reports
                 .iter()
                 .filter_map(|(addr, report)| Some(format!("{addr}: {}", report.as_ref().err()?)));
-            return Err(DcsError::unreachable("raft", 0, each.collect::<Vec<_>>().join("; ")));
+            return Err(DcsError::unreachable(
+                DcsError::EMBEDDED,
+                0,
+                each.collect::<Vec<_>>().join("; "),
+            ));
         };
         let others = known
             .into_iter()

@@ -104,7 +104,7 @@ pub(crate) fn read_single_record(path: &Path) -> Result<Option<Vec<u8>>, StartEr
 /// Records that the log may lack acknowledged entries. Call it before anything removes the evidence.
 pub(crate) fn mark_log_in_doubt(dir: &Path, why: &str) -> io::Result<()> {
     tracing::error!(
-        "raft: {}: {why}; this member may have lost writes that it acknowledged",
+        "store: {}: {why}; this member may have lost writes that it acknowledged",
         dir.display()
     );
     replace(&dir.join(LOG_IN_DOUBT_FILE), why.as_bytes())

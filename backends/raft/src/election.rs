@@ -205,7 +205,7 @@ async fn hand_over_to(node: &RaftNode, peer: &Link) -> Option<()> {
     let mut metrics = node.engine.server_metrics();
     let other = metrics.wait_for(|m| m.current_leader.is_some_and(|id| id != node.id));
     timeout(limit, other).await.ok().map(drop)?;
-    tracing::info!("raft: {} leads the store from now on", peer.addr());
+    tracing::info!("store: {} leads the store from now on", peer.addr());
     Some(())
 }
 
@@ -254,7 +254,7 @@ pub(crate) async fn stand(node: &RaftNode, heard_at: Millis) -> bool {
         return false;
     }
     *node.election_began_at.lock() = Some(boottime());
-    tracing::info!("raft: no leader, starting an election");
+    tracing::info!("store: no leader, starting an election");
     node.engine.trigger().elect().await.is_ok()
 }
 
@@ -369,7 +369,7 @@ pub(crate) async fn send_heartbeats_while_leading(node: Arc<RaftNode>, mut timer
         if metrics.wait_for(leads).await.is_err() {
             return;
         }
-        tracing::info!("raft: this member leads the store");
+        tracing::info!("store: this member leads the store");
         let since = boottime();
         let mut heartbeat = since;
         node.maintenance_due.notify_one();
@@ -402,7 +402,7 @@ pub(crate) async fn send_heartbeats_while_leading(node: Arc<RaftNode>, mut timer
                         node.state.copy().record_proposed_expiry(lease, seen);
                         let command = node.command(StateOperation::Expire { lease, seen });
                         if let Err(why) = node.write_as_leader(command).await {
-                            tracing::debug!("raft: ending a lease: {why}");
+                            tracing::debug!("store: ending a lease: {why}");
                             tokio::time::sleep(Duration::from_millis(100)).await;
                         }
                     }
@@ -411,7 +411,7 @@ pub(crate) async fn send_heartbeats_while_leading(node: Arc<RaftNode>, mut timer
                 changed = metrics.changed() => if changed.is_err() { return },
             }
         }
-        tracing::info!("raft: this member does not lead the store any more");
+        tracing::info!("store: this member does not lead the store any more");
     }
 }
 

@@ -38,7 +38,7 @@ pub enum StartError {
          start it"
     )]
     Removed { why: String, dir: String },
-    #[error("raft: {0}")]
+    #[error("store: {0}")]
     Runtime(String),
 }
 

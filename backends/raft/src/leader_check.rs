@@ -95,7 +95,7 @@ async fn is_lost(node: &RaftNode, leader: u64, lost: &mut Vec<(u64, Millis)>) ->
     }
     node.heartbeat.lock().loss = Some(LeaderLoss { at: now, backed: None });
     if before.loss.is_none() {
-        tracing::info!("raft: the store's leader is reported as silent, and answers no ping");
+        tracing::info!("store: the store's leader is reported as silent, and answers no ping");
     }
     lost.retain(|(id, at)| *id != leader && now.since(*at) < LOSS_MEMORY_MS);
     lost.push((leader, now));

@@ -38,7 +38,7 @@ pub(crate) fn refuse_request(
         if let Some(removal) = copy.roster.removed.get(&from)
             && copy.membership.membership().get_node(&from).is_none()
         {
-            tracing::warn!("raft: {addr} is told to stop: {}", removal.why);
+            tracing::warn!("store: {addr} is told to stop: {}", removal.why);
             return Some(PeerResponse::Removed(removal.why.clone()));
         }
     }
@@ -48,7 +48,7 @@ pub(crate) fn refuse_request(
              the other, empty their raft.data_dir, and let them join",
             node.config.self_addr
         );
-        tracing::error!("raft: {why}");
+        tracing::error!("store: {why}");
         return Some(PeerResponse::No(why));
     }
     if *node.phase.lock() == VotingPhase::Unknown {
@@ -122,7 +122,7 @@ pub(crate) async fn apply_for_seat(node: &RaftNode) {
                 if let Ok(PeerResponse::Verdict(Err(why))) = response
                     && node.set_obstacle(Some(&why))
                 {
-                    tracing::error!("raft: {why}");
+                    tracing::error!("store: {why}");
                 }
             }
         }
@@ -154,8 +154,8 @@ pub(crate) async fn admit(
     }
     if listed.is_none_or(|listed| listed.addr != *addr) {
         match listed {
-            None => tracing::info!("raft: {name} joins at {addr}, as a learner"),
-            Some(old) => tracing::info!("raft: {name} has moved from {} to {addr}", old.addr),
+            None => tracing::info!("store: {name} joins at {addr}, as a learner"),
+            Some(old) => tracing::info!("store: {name} has moved from {} to {addr}", old.addr),
         }
         node.network.record_ack(id, boottime());
         change_members(node, ChangeMembers::SetNodes([(id, BasicNode::new(addr))].into())).await?;
@@ -284,7 +284,7 @@ pub(crate) async fn maintain(node: Arc<RaftNode>) {
         // Looking costs nothing. Only a step needs the word of a majority.
         while node.is_leader() && next_step(&node, leads_since.1).is_some() {
             if let Err(why) = take_step(&node, leads_since.1).await {
-                tracing::debug!("raft: changing the members: {why}");
+                tracing::debug!("store: changing the members: {why}");
                 tokio::time::sleep(RETRY_PAUSE).await;
             }
         }
@@ -370,7 +370,7 @@ async fn take_step(node: &RaftNode, leads_since: Millis) -> Result<(), String> {
                 .collect::<Vec<_>>()
                 .join(", ");
             change_members(node, ChangeMembers::ReplaceAllVoters(voters)).await?;
-            tracing::info!("raft: the voters are now {names}");
+            tracing::info!("store: the voters are now {names}");
             Ok(())
         }
         Some(Step::DropLearner(id)) => {
@@ -406,8 +406,8 @@ async fn take_step(node: &RaftNode, leads_since: Millis) -> Result<(), String> {
             .await?;
             let problem = node.state.copy().store_record().problem();
             match problem {
-                Some(problem) => tracing::warn!("raft: {problem}"),
-                None => tracing::info!("raft: {} is back, and all members answer", name(&id)),
+                Some(problem) => tracing::warn!("{problem}"),
+                None => tracing::info!("store: {} is back, and all members answer", name(&id)),
             }
             Ok(())
         }

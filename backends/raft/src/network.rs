@@ -110,7 +110,7 @@ impl Link {
                 Err(WireError::Refused(why))
             }
             PeerResponse::No(why) if why.contains(TWO_STORES) => {
-                tracing::error!("raft: {why}");
+                tracing::error!("store: {why}");
                 Ok(PeerResponse::No(why))
             }
             response => Ok(response),

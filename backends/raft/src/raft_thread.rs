@@ -62,7 +62,7 @@ impl RaftThread {
             && !config.data_dir.join("vote").exists()
         {
             tracing::warn!(
-                "raft: a store of two members stops when either one fails; add a third, a witness without PostgreSQL \
+                "store: a store of two members stops when either one fails; add a third, a witness without PostgreSQL \
                  is enough, or there is no automatic failover"
             );
         }
@@ -126,7 +126,7 @@ impl RaftThread {
                     },
                 };
                 if !stop.0.load(Ordering::SeqCst) {
-                    tracing::error!("raft: this member stopped: {why}; it starts again");
+                    tracing::error!("store: this member stopped: {why}; it starts again");
                     let end = boottime().plus(RESTART_PAUSE.as_millis() as u64);
                     while boottime() < end && !stop.0.load(Ordering::SeqCst) {
                         std::thread::sleep(Duration::from_millis(50));
@@ -167,7 +167,8 @@ impl RaftThread {
         F: Future<Output = T> + Send + 'static,
     {
         let began = boottime();
-        let unreachable = |why: String| DcsError::unreachable("raft", boottime().since(began), why);
+        let unreachable =
+            |why: String| DcsError::unreachable(DcsError::EMBEDDED, boottime().since(began), why);
         let why = Arc::new(Mutex::new("this member's store does not answer".to_owned()));
         let node = match self.node() {
             Ok(node) => node,
@@ -298,7 +299,7 @@ fn accept_removal(node: &RaftNode, why: String) -> Ending {
         Ok(())
     });
     if let Err(error) = saved {
-        tracing::error!("raft: {error}");
+        tracing::error!("store: {error}");
     }
     Ending::Removed(
         StartError::Removed { why, dir: node.data.path.display().to_string() }.to_string(),

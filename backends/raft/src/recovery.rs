@@ -111,9 +111,9 @@ pub(crate) async fn finish(
     }
     match applied {
         Some(_) => {
-            tracing::warn!("raft: this member is now a store of one; the others are removed")
+            tracing::warn!("store: this member is now a store of one; the others are removed")
         }
-        None => tracing::info!("raft: a new store was created"),
+        None => tracing::info!("store: a new store was created"),
     }
     Ok(())
 }

@@ -98,7 +98,7 @@ impl Route {
         }
         let via = search(link, to).await;
         if let (None, Some(via)) = (&known.via, &via) {
-            tracing::info!("raft: member {} is reached through {}", link.addr(), via.addr);
+            tracing::info!("store: member {} is reached through {}", link.addr(), via.addr);
         }
         let valid_until = boottime().plus(if via.is_some() { RELAY_ROUTE_MS } else { 0 });
         *self.last_search.lock() = SearchResult { via: via.clone(), valid_until };

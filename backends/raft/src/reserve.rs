@@ -62,7 +62,7 @@ fn release(dir: &Path) -> io::Result<bool> {
     let file = File::options().write(true).open(dir.join(FILE))?;
     let left = file.metadata()?.len();
     if left == SIZE {
-        tracing::warn!("raft: the disk of {} is full; the store uses its reserve", dir.display());
+        tracing::warn!("store: the disk of {} is full; the store uses its reserve", dir.display());
     }
     file.set_len(left.saturating_sub(STEP))?;
     // A journaling file system hands the blocks out only after it has recorded their release.

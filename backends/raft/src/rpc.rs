@@ -291,7 +291,7 @@ pub(crate) async fn connect(addr: &str, caller: &Caller) -> Result<Conn, WireErr
     }
     for tls in &ends.by_password {
         match connect_with(addr, caller, tls).await {
-            Err(WireError::Credentials(why)) => tracing::debug!("raft: {addr}: {why}"),
+            Err(WireError::Credentials(why)) => tracing::debug!("store: {addr}: {why}"),
             result => return result,
         }
     }
@@ -330,10 +330,10 @@ async fn run(
                 let text = error.to_string();
                 if !was_connected && matches!(error, WireError::Io(_) | WireError::Timeout) {
                     // Members start one after the other. A wait for them is reported where it has an effect.
-                    tracing::debug!("raft: member {addr} does not answer yet: {text}");
+                    tracing::debug!("store: member {addr} does not answer yet: {text}");
                 } else if last_error.as_ref() != Some(&text) {
                     // Logged once per reason, not once per attempt.
-                    tracing::warn!("raft: cannot talk to member {addr}: {text}");
+                    tracing::warn!("store: cannot talk to member {addr}: {text}");
                     last_error = Some(text);
                 }
                 let _ = first.waiter.send(Err(error.clone()));
@@ -347,10 +347,10 @@ async fn run(
         };
         was_connected = true;
         if last_error.take().is_some() {
-            tracing::info!("raft: member {addr} is reachable again");
+            tracing::info!("store: member {addr} is reachable again");
         }
         let why = serve(conn, first, &mut queue, &caller, &round_trip_ms).await;
-        tracing::debug!("raft: the connection to member {addr} ended: {why}");
+        tracing::debug!("store: the connection to member {addr} ended: {why}");
     }
 }
 

@@ -51,7 +51,7 @@ pub(crate) async fn accept(node: Arc<RaftNode>, listener: TcpListener) {
         let (stream, from) = match listener.accept().await {
             Ok(accepted) => accepted,
             Err(error) => {
-                tracing::warn!("raft: accepting a connection: {error}");
+                tracing::warn!("store: accepting a connection: {error}");
                 tokio::time::sleep(Duration::from_millis(100)).await;
                 continue;
             }
@@ -70,11 +70,11 @@ pub(crate) async fn accept(node: Arc<RaftNode>, listener: TcpListener) {
                 }
                 // Port scans and health checks end here, too.
                 Err(why @ (WireError::Io(_) | WireError::Timeout)) => {
-                    tracing::debug!("raft: {from} left: {why}")
+                    tracing::debug!("store: {from} left: {why}")
                 }
                 // A node that joins is no member yet, and goes on with the password.
                 Err(WireError::NoMember(why)) if !node.keyring.ends().by_password.is_empty() => {
-                    tracing::debug!("raft: {from}: {why}")
+                    tracing::debug!("store: {from}: {why}")
                 }
                 Err(WireError::Refused(why)) => log_refusal(from, &why),
                 Err(WireError::Credentials(why)) => log_refusal(
@@ -103,7 +103,7 @@ fn choose_eviction(addresses: &[IpAddr]) -> usize {
 /// Logs a refusal without the port, so that the log sees its repetitions. A stranger chooses a part of the text, so
 /// the line is cut, and its logger has a lower limit.
 fn log_refusal(from: SocketAddr, why: &str) {
-    tracing::warn!(target: "hathi_raft::strangers", "raft: refused {}: {why:.400}", source_of(from));
+    tracing::warn!(target: "hathi_raft::strangers", "store: refused {}: {why:.400}", source_of(from));
 }
 
 /// Returns the address, or for IPv6 its network, because one machine may have all addresses of a /64.
@@ -138,11 +138,11 @@ async fn serve(
         let served =
             client_requests::serve_client(&node, &hello.cluster, conn, &limits.served_clients);
         if let Err(why) = served.await {
-            tracing::debug!("raft: client {from} has no answer: {why}");
+            tracing::debug!("store: client {from} has no answer: {why}");
         }
     } else {
         let why = serve_peer(node, hello.from.into(), conn).await;
-        tracing::debug!("raft: the connection from {from} ended: {why}");
+        tracing::debug!("store: the connection from {from} ended: {why}");
     }
 }
 

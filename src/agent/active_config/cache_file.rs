@@ -27,7 +27,7 @@ pub fn read_first_document(local: &Local) -> (Map<String, Value>, ConfigSource) 
         Err(why) => why.to_string(),
     };
     tracing::warn!(
-        "{}: {why}; this member does not become a primary until it has read /config from the DCS",
+        "{}: {why}; this member does not become a primary until it has read /config from the store",
         path.display()
     );
     (local.first_dynamic(), ConfigSource::CopyUnreadable)

@@ -51,7 +51,7 @@ impl ActiveConfig {
             }
             for (what, changed) in [
                 (
-                    "the section of the DCS, other than its credentials,",
+                    "the section of the store, other than its credentials,",
                     local.dcs != old.dcs.with_credentials_of(&local.dcs),
                 ),
                 ("section guard", local.guard != old.guard),

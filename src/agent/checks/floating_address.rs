@@ -356,7 +356,7 @@ mod tests {
         match situation {
             "primary" => {}
             "isolated" => snapshot.is_isolated = true,
-            "paused without the DCS" => {
+            "paused without the store" => {
                 Arc::make_mut(&mut snapshot.settings).pause = true;
                 snapshot.leader_until = None;
             }
@@ -399,7 +399,7 @@ mod tests {
             ("primary", None, true, Some((late, "at risk: no router"))),
             ("primary", Some(&failing), false, Some((late, "the router reports: no link"))),
             ("primary", Some(&opposed), true, Some((0, "another machine (02:01)"))),
-            ("paused without the DCS", Some(&holding), true, None),
+            ("paused without the store", Some(&holding), true, None),
             ("stopping", Some(&holding), true, None),
             ("stopping", Some(&idle), false, None),
             ("isolated", Some(&idle), false, None),

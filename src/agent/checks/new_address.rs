@@ -75,7 +75,7 @@ impl Check for OldSockets {
         }
         let problem = unused.filter(|_| self.listened_at.as_ref() == Some(&own)).map(|address| {
             let what = format!("{} is now {address}, and this member still listens on its former address", own.0);
-            let advice = "restart this member's service, even if it also reports that the DCS does not answer";
+            let advice = "restart this member's service, even if it also reports that the store does not answer";
             Problem::with_advice(ProblemKind::Unreachable, &what, advice)
         });
         Some(Vec::from_iter(problem))

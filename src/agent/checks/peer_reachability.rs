@@ -311,7 +311,7 @@ mod tests {
             ("refused for a moment", true, vec![0, 2, 4, 6], false),
             ("silent while its record may expire", false, vec![0, 10, 20, 30, 40, 50], false),
             ("silent for two ttls", false, vec![0, 10, 20, 30, 40, 50, 60], true),
-            ("silent around an outage of the DCS", false, vec![0, 600, 610, 620], false),
+            ("silent around an outage of the store", false, vec![0, 600, 610, 620], false),
         ] {
             let mut link = Link::default();
             for second in seconds {

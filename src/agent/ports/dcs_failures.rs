@@ -51,7 +51,7 @@ impl DcsFailures {
         })?;
         Some(Problem::new(
             ProblemKind::Dcs,
-            &format!("\"{operation}\" fails in the DCS: {}", call.error),
+            &format!("\"{operation}\" fails in the store: {}", call.error),
         ))
     }
 }

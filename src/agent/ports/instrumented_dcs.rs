@@ -52,7 +52,7 @@ impl DcsMiddleware for InstrumentedDcs {
         let began = Instant::now();
         let outcome = work.await;
         let took_ms = began.elapsed().as_millis();
-        tracing::debug!(target: "hathi::step", "DCS: {operation} took {took_ms} ms");
+        tracing::debug!(target: "hathi::step", "store: {operation} took {took_ms} ms");
         // The wait for a DCS that is still being formed says nothing about its speed.
         let had_answered = self.has_answered.fetch_or(outcome.is_ok(), Ordering::Relaxed);
         let took = if had_answered { began.elapsed() } else { Duration::ZERO };

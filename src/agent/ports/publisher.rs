@@ -370,7 +370,7 @@ impl Publish for Publisher {
             HeartbeatEvent::Isolated => {
                 self.change(|snapshot| snapshot.is_isolated = true);
                 tracing::warn!(
-                    "fast failover: neither the standbys nor the DCS answer; clients are turned away"
+                    "fast failover: neither the standbys nor the store answer; clients are turned away"
                 );
             }
             HeartbeatEvent::Reconnected => {

@@ -146,7 +146,7 @@ impl BackupService {
                 }
                 BackupStep::EndClaim => {
                     let run = record.running.clone()?;
-                    let failure = Some("its agent was stopped, or lost the DCS".to_owned());
+                    let failure = Some("its agent was stopped, or lost the store".to_owned());
                     record.end(BackupResult::new(run, failure));
                     Some(None)
                 }
@@ -285,7 +285,7 @@ impl BackupService {
                 return Ending::Timeout(timeout);
             }
             if lifetime.left().is_zero() {
-                return Ending::Interrupted("the DCS did not answer");
+                return Ending::Interrupted("the store did not answer");
             }
             if now.since(renewed_at) >= RENEWAL_INTERVAL_MS {
                 if let Some(bytes) = transferred_bytes(run).await
@@ -298,7 +298,7 @@ impl BackupService {
                     Ok(()) => renewed_at = now,
                     Err(UpdateError::Dcs(_)) => {}
                     Err(UpdateError::Gone(_) | UpdateError::Refused(_)) => {
-                        return Ending::Interrupted("the DCS has lost its claim");
+                        return Ending::Interrupted("the store has lost its claim");
                     }
                 }
             }

@@ -356,7 +356,7 @@ impl CommandHandler {
         let by = self.deadline();
         let view = match self.ports.dcs.load(Freshness::Latest, by).await {
             Ok(view) => view,
-            Err(error) => return answer(503, &format!("the DCS does not answer: {error}")),
+            Err(error) => return answer(503, &format!("the store does not answer: {error}")),
         };
         let scheduled =
             view.pending_failover().filter(|stored| stored.value.scheduled_at.is_some());

@@ -103,7 +103,7 @@ impl Replacement {
             return Ok(());
         }
         let by = Deadline::in_ms(self.ports.configuration.settings().timing.retry_timeout_ms());
-        let no_answer = |_| "the DCS does not answer".to_owned();
+        let no_answer = |_| "the store does not answer".to_owned();
         let view = self.ports.dcs.load(Freshness::Latest, by).await.map_err(no_answer)?;
         if view.leader_name() == Some(&self.ports.configuration.settings().me) {
             self.await_renewal().await?;

@@ -173,19 +173,19 @@ impl AgentMetrics {
 
         let store = self.store.lock();
         let name = "hathi_dcs_request_seconds";
-        page.header("summary", name, "Duration of requests to the DCS, failed or not.");
+        page.header("summary", name, "Duration of requests to the store, failed or not.");
         for (operation, times) in store.iter() {
             summary(page, name, &format!(",operation=\"{operation}\""), times);
         }
         let name = "hathi_dcs_request_seconds_longest";
-        page.header("gauge", name, "Longest request to the DCS since the agent started.");
+        page.header("gauge", name, "Longest request to the store since the agent started.");
         for (operation, times) in store.iter() {
             page.series(name, &format!(",operation=\"{operation}\""), seconds(times.longest));
         }
         drop(store);
 
         let name = "hathi_dcs_errors_total";
-        page.header("counter", name, "Failed requests to the DCS, by kind of error.");
+        page.header("counter", name, "Failed requests to the store, by kind of error.");
         for ((operation, kind), count) in self.errors.lock().iter() {
             page.series(name, &format!(",operation=\"{operation}\",error=\"{kind}\""), count);
         }

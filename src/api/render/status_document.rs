@@ -232,6 +232,9 @@ pub fn diagnostics(snapshot: &Snapshot, now: Millis) -> DiagnosticsDocument {
             archive_timeout_seconds: timeout,
         }),
         checks: snapshot.agent_metrics.check_ages(now),
+        members: (snapshot.known_members.0.iter())
+            .filter_map(|(name, it)| Some((name.to_string(), it.api_url.clone()?)))
+            .collect(),
     }
 }
 

@@ -5,7 +5,9 @@ use crate::render::response;
 use crate::render::response_cache::RenderedResponses;
 use crate::routes::read_request::get;
 use hathi_dcs::{ClusterView, boottime, is_on};
-use hathi_rest::cluster::{ClusterDocument, FastFailoverDocument, records_of};
+use hathi_rest::cluster::{
+    ClusterDocument, FastFailoverDocument, members_without_record, records_of,
+};
 use hathi_rest::python_json;
 use http::StatusCode;
 use serde_json::Value;
@@ -13,7 +15,7 @@ use warp::filters::BoxedFilter;
 use warp::reply::Response;
 
 /// Response text while the DCS does not answer.
-pub const NO_VIEW_MESSAGE: &str = "the state of the cluster is unknown: the DCS does not answer";
+pub const NO_VIEW_MESSAGE: &str = "the state of the cluster is unknown: the store does not answer";
 
 pub fn routes(context: &ApiContext) -> BoxedFilter<(Response,)> {
     get(context, "cluster", |context, request| {
@@ -42,6 +44,7 @@ fn with_slots(rendered: &RenderedResponses, view: &ClusterView) -> ClusterDocume
     let slots = view.status.slots.iter().map(|(name, lsn)| (name.clone(), lsn.0));
     document.slots = Some(slots.collect());
     document.retain_slots = Some(view.status.retain_slots.clone());
+    document.gone_members = members_without_record(view).into_iter().map(|it| it.name).collect();
     document.fast_failover = FastFailoverDocument::of(view);
     document.operation = view.operation.as_ref().map(|stored| stored.value.clone());
     document.operation.iter_mut().for_each(hathi_model::backup::hide_output);

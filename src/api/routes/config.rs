@@ -122,7 +122,7 @@ async fn change_config(
             format!("the configuration was not changed as far as we know: {why}"),
         ),
         Ok(ConfigOutcome::Failed(why)) => {
-            tracing::warn!(why, "PUT /config: the DCS did not store the configuration");
+            tracing::warn!(why, "PUT /config: the store did not store the configuration");
             response::error_page(StatusCode::BAD_GATEWAY)
         }
     }

@@ -388,7 +388,7 @@ fn render_lease(rendered: &RenderedResponses, now: Millis, page: &mut MetricsPag
     let left = format!("{}.{:03}", left / 1000, left % 1000);
     page.gauge("hathi_lease_seconds_left", "Seconds for which this member may still lead.", left);
     let ttl = rendered.snapshot.settings.timing.ttl;
-    page.gauge("hathi_ttl_seconds", "The ttl in force, at most what the DCS supports.", ttl);
+    page.gauge("hathi_ttl_seconds", "The ttl in force, at most what the store supports.", ttl);
 }
 
 /// Counts the voters of the embedded store, as long as this member is in touch with it.

@@ -14,7 +14,7 @@ pub fn add(decision_log: &DecisionLog, number: u64, line: &str) {
         since: Utc::now(),
         at: Utc::now(),
         took_ms: 3,
-        woken_by: vec!["DCS: leader".into()],
+        woken_by: vec!["store: leader".into()],
         ended: None,
         situation: "Leader".into(),
         lock: LockState::Free,
@@ -44,7 +44,7 @@ async fn the_last_decisions_are_returned() {
     assert_eq!(all[0]["number"], 30);
     assert_eq!(all[0]["line"], "line 30");
     assert_eq!(all[0]["reasons"][0]["rule"], "race_lost");
-    assert_eq!(all[0]["woken_by"][0], "DCS: leader");
+    assert_eq!(all[0]["woken_by"][0], "store: leader");
     assert_eq!(all[0]["lock"], "free");
     assert_eq!(all[0]["lock_state"], "free");
     assert_eq!(all[0]["started"], "promote");

@@ -75,7 +75,7 @@ async fn a_dcs_outage_is_answered() {
     for target in ["/cluster", "/history", "/config"] {
         let reply = served.get(target).await;
         assert_eq!((reply.status, reply.header("content-type")), (503, Some("text/html")));
-        assert!(reply.body.contains("DCS"), "{}", reply.body);
+        assert!(reply.body.contains("the store"), "{}", reply.body);
     }
     assert_eq!(served.get("/").await.json()["cluster_unlocked"], true);
     let empty =

@@ -183,6 +183,7 @@ async fn list(
     let (console, backups) = (context.console, Backups::of(view));
     Table { title: cluster.group.map(|_| cluster.label()), ..table(&backups) }
         .print(console, Format::Pretty);
+    failure_lines(&backups).iter().for_each(|line| console.print_line(line));
     console.set_json_field(&cluster.json_field("backups"), json!(backups));
     backups
         .verification
@@ -316,7 +317,7 @@ async fn wait(
             Some(run) if serves(run) => format!("{} {verb} the backup", run.member),
             _ if requested != Some(request) => {
                 return Err(CtlError::refused(
-                    "the request was cancelled, or is no longer in the DCS: see `hathi ctl backup --list`",
+                    "the request was cancelled, or is no longer in the store: see `hathi ctl backup --list`",
                 ));
             }
             Some(run) => {
@@ -360,6 +361,15 @@ fn describe_failure(result: &BackupResult) -> Option<String> {
     Some(result.output.as_ref().map_or_else(|| why.clone(), |line| format!("{why}: {line}")))
 }
 
+/// Returns a line for each run that has failed. Its reason is too long for a row of the table.
+fn failure_lines(backups: &Backups) -> Vec<String> {
+    let line = |result: &BackupResult| {
+        let (run, why) = (&result.run, describe_failure(result)?);
+        Some(format!("the {} of {} failed: {why}", run.noun(), format_time(run.started)))
+    };
+    backups.results.iter().rev().chain(&backups.verification).filter_map(line).collect()
+}
+
 /// Returns the table, with the newest backup last.
 fn table(backups: &Backups) -> Table {
     let row = |run: &BackupRun, seconds: Option<u64>, result: String| -> Vec<Value> {
@@ -374,7 +384,7 @@ fn table(backups: &Backups) -> Table {
     let mut ended = Vec::from_iter(backups.results.iter().rev().chain(&backups.verification));
     ended.sort_by_key(|it| it.run.started);
     let ended = ended.into_iter().map(|result| {
-        let text = describe_failure(result).map(|why| format!("failed: {why}"));
+        let text = result.failure.as_ref().map(|_| "failed".to_owned());
         let text = text.or(result.backup.as_ref().map(|name| format!("succeeded: {name}")));
         row(&result.run, result.seconds, text.unwrap_or_else(|| "succeeded".to_owned()))
     });
@@ -410,11 +420,16 @@ mod tests {
             ],
         });
         let start = "2026-08-01 02:00:00+00";
+        let backups = serde_json::from_value(backups).unwrap();
         assert_eq!(
-            json!(table(&serde_json::from_value(backups).unwrap()).rows),
+            failure_lines(&backups),
+            [format!("the backup of {start} failed: exit status: 3: no room")]
+        );
+        assert_eq!(
+            json!(table(&backups).rows),
             json!([
                 ["a", start, "10 min", "schedule", "succeeded"],
-                ["b", start, "2 s", "request", "failed: exit status: 3: no room"],
+                ["b", start, "2 s", "request", "failed"],
                 ["c", start, "", "retry", "running"],
             ])
         );

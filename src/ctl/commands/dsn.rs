@@ -48,7 +48,7 @@ pub async fn run(context: &Context<'_>, arguments: &DsnArguments) -> Result<Outc
     };
     let Some((host, port)) = member.data.conn_url.as_deref().and_then(host_and_port) else {
         return Err(CtlError::refused(format!(
-            "member {}: its record in the DCS names no address of PostgreSQL",
+            "member {}: its record in the store names no address of PostgreSQL",
             member.name
         )));
     };

@@ -19,9 +19,12 @@ use crate::reports::cluster_report::{ClusterReport, Questions};
 use crate::reports::reported_problem;
 use chrono::{DateTime, Local, Utc};
 use hathi_dcs::{ClusterView, Member, MemberName};
+use hathi_model::problem::ProblemKind;
+use hathi_rest::cluster::members_without_record;
 use hathi_rest::decision::{DecisionDocument, DecisionReason};
 use hathi_rest::survival::SurvivalDocument;
 use serde::{Serialize, Serializer};
+use std::collections::HashSet;
 use std::time::Duration;
 
 /// How long members are waited for that have not seen the last change of the leader. It wakes them at once, so usually
@@ -62,21 +65,14 @@ pub async fn run(context: &Context<'_>, arguments: &ExplainArguments) -> Result<
         .await?;
     let console = context.console;
     if !arguments.if_lost.is_empty() {
-        let view = cluster.load_view().await?;
-        let loss = loss::Loss::of(&view, &arguments.if_lost)
-            .map_err(|why| CtlError::refused(format!("--if-lost: {why}")))?;
-        let questions = Questions::Problems(reported_problem::SHORT_TIMEOUT);
-        let report =
-            ClusterReport::collect(&context.members, &view, &view.members, questions).await;
-        let reported = reported_problem::describe(&report);
-        for line in loss.lines().into_iter().chain(loss.doubt(&reported.silent)) {
-            console.print_line(line);
-        }
-        console.set_json_field("if_lost", loss.document());
-        return Ok(Outcome::Done);
+        return explain_loss(context, &cluster, &arguments.if_lost).await;
     }
     let look = async |wait: &mut Wait, view: ClusterView| {
-        let members = named_members(&cluster, &view, arguments.member.as_deref())?;
+        let name = arguments.member.as_deref();
+        let mut gone = members_without_record(&view);
+        gone.retain(|it| name.is_none_or(|name| it.name == name));
+        let is_gone = name.is_some() && !gone.is_empty();
+        let members = if is_gone { Vec::new() } else { named_members(&cluster, &view, name)? };
         let questions = Questions::Decisions(None);
         let report = ClusterReport::collect(&context.members, &view, members, questions).await;
         let is_late = report.members.iter().any(|member| {
@@ -86,7 +82,11 @@ pub async fn run(context: &Context<'_>, arguments: &ExplainArguments) -> Result<
             return Ok(None);
         }
         let is_of_cluster = at.is_none() && arguments.member.is_none() && !view.members.is_empty();
-        Ok(Some((explain_members(&report, at), is_of_cluster.then(|| SurvivalDocument::of(&view)))))
+        let mut explanations = explain_members(&report, at);
+        explanations.extend(
+            gone.iter().map(|it| records::explain_gone(&view, &it.name.as_str().into(), at)),
+        );
+        Ok(Some((explanations, is_of_cluster.then(|| SurvivalDocument::of(&view)))))
     };
     let wait = Wait::every(POLL_INTERVAL).at_most(CATCH_UP_TIMEOUT);
     let (explanations, survival) = wait.until_view(&cluster, StoreFailure::Ends, look).await?;
@@ -113,6 +113,26 @@ pub async fn run(context: &Context<'_>, arguments: &ExplainArguments) -> Result<
     }
     console.set_json_field("at", at.map(|at| at.to_rfc3339()));
     console.set_json_field("members", serde_json::to_value(&explanations).unwrap_or_default());
+    Ok(Outcome::Done)
+}
+
+/// Tells what would happen without these members, witnesses or sites.
+async fn explain_loss(
+    context: &Context<'_>,
+    cluster: &Cluster,
+    lost: &[String],
+) -> Result<Outcome, CtlError> {
+    let console = context.console;
+    let view = cluster.load_view().await?;
+    let loss = loss::Loss::of(&view, lost)
+        .map_err(|why| CtlError::refused(format!("--if-lost: {why}")))?;
+    let questions = Questions::Problems(reported_problem::SHORT_TIMEOUT);
+    let report = ClusterReport::collect(&context.members, &view, &view.members, questions).await;
+    let reported = reported_problem::describe(&report);
+    for line in loss.lines().into_iter().chain(loss.doubt(&reported.silent)) {
+        console.print_line(line);
+    }
+    console.set_json_field("if_lost", loss.document());
     Ok(Outcome::Done)
 }
 
@@ -150,10 +170,14 @@ fn is_expired(view: &ClusterView, last: &DecisionDocument, at: DateTime<Utc>) ->
 
 /// Explains each member of the report, with a note for each problem that it has.
 fn explain_members(report: &ClusterReport<'_>, at: Option<DateTime<Utc>>) -> Vec<Explanation> {
+    // Every member reports the problems of the cluster.
+    let mut told = HashSet::new();
     let explanations = report.members.iter().map(|member| {
         let mut explanation = explain(report.view, &member.name, &member.decisions, at);
         // Members keep no problems of the past.
         let problems = member.status.iter().filter(|_| at.is_none()).flat_map(|it| &it.problems);
+        let problems = problems
+            .filter(|it| !ProblemKind::is_of_cluster(&it.kind) || told.insert(it.kind.clone()));
         explanation.notes.extend(problems.map(|it| format!("problem: {}; {}", it.what, it.advice)));
         explanation
     });
@@ -257,7 +281,7 @@ fn explain(
         None => records::explain(view, name),
         Some(at) => records::explain_past(view, name, at),
     };
-    explanation.notes.push(format!("{missing}; this is what the DCS shows"));
+    explanation.notes.push(format!("{missing}; this is what the store shows"));
     explanation
 }
 
@@ -295,7 +319,7 @@ mod tests {
         let actual = explain(&view, &"p2".into(), &Ok(log.clone()), None).lines();
         assert_eq!(actual[0], "p2 is not the leader: p1 holds the leader lock");
         assert!(
-            actual[1].contains("3 times until") && actual[1].ends_with("a secondary"),
+            actual[1].contains("3 times until") && actual[1].ends_with("a standby"),
             "{actual:?}"
         );
         assert_eq!(actual[2], "  it could take over if p1 were lost");

@@ -2,20 +2,28 @@
 
 use crate::connection::Context;
 use crate::model::cluster_health::{
-    delayed_replicas, describe_uncompared, missing_synchronous_standbys, streaming_problems,
-    uncompared_candidates, vanished_members, working_leader,
+    delayed_replicas, describe_uncompared, missing_synchronous_standbys,
+    streaming_problems_by_name, uncompared_candidates, vanished_members, vanished_names,
+    working_leader,
 };
 use crate::model::dynamic_settings::is_paused;
 use crate::model::groups::{Groups, label, line_about};
 use crate::outcome::{CtlError, Outcome};
 use crate::reports::cluster_report::{ClusterReport, Questions};
-use crate::reports::reported_problem;
-use hathi_dcs::ClusterView;
+use crate::reports::writes::Writes;
+use crate::reports::{reported_problem, roll_call};
+use chrono::{Local, TimeDelta};
+use hathi_dcs::{ClusterView, MemberName};
 use hathi_ha::find_unmanaged_primary;
 use hathi_ha::survival::forecast;
+use hathi_model::event_log::{events_of, last_interruption};
 use hathi_rest::survival::{SUBJECT, SurvivalDocument};
 use hathi_tasks::join_all;
 use serde_json::json;
+use std::cmp::Reverse;
+
+/// Time for which a stop of writes may be the reason why a cluster is degraded.
+const RECENT: TimeDelta = TimeDelta::minutes(10);
 
 /// `health`
 #[derive(Clone, Debug, clap::Args)]
@@ -56,7 +64,11 @@ impl Health {
 pub async fn run(context: &Context<'_>, arguments: &HealthArguments) -> Result<Outcome, CtlError> {
     let console = context.console;
     let name = arguments.cluster_name.as_deref();
-    let read = async { super::connect(context, name).await?.load_groups().await };
+    let read = async {
+        let name = context.cluster_name(name)?;
+        let groups = async { context.connect(&name).await?.load_groups().await };
+        roll_call::read(context, &name, groups).await
+    };
     let (health, findings) = match read.await {
         Ok(groups) => report(context, &groups).await,
         Err(CtlError::Aborted) => return Err(CtlError::Aborted),
@@ -75,28 +87,24 @@ async fn report(context: &Context<'_>, groups: &Groups) -> (Health, Vec<String>)
     let console = context.console;
     let results = join_all(groups.views.iter().map(|(_, view)| examine(context, view))).await;
     let (mut worst, mut all_findings, mut documents) = (Health::Healthy, Vec::new(), Vec::new());
-    let mut all_kept_data = Vec::new();
+    let (mut all_kept_data, mut paragraphs) = (Vec::new(), Vec::new());
     for ((group, view), verdict) in groups.views.iter().zip(results) {
-        let Verdict { health, findings, survival, kept_data } = verdict;
+        let mut lines = verdict.opening();
+        let Verdict { health, writes, interruption: _, findings, survival, kept_data } = verdict;
         let mut note = survival.as_ref().and_then(|survival| survival_note(health, survival));
+        lines.iter_mut().for_each(|line| *line = line_about(*group, line));
         if health == Health::Healthy {
-            console.print_line(healthy_line(
-                &label(&groups.cluster_name, *group),
-                note.take().and(survival.as_ref()),
-                view,
-            ));
+            let name = label(&groups.cluster_name, *group);
+            lines.push(healthy_line(&name, note.take().and(survival.as_ref()), view));
         }
         let unknown = survival.as_ref().and_then(|survival| unknown_note(view, survival));
         let verification = hathi_model::backup::Backups::of(view).verification;
         let verified = verification.as_ref().and_then(super::backup::describe_verification);
         let notes = note.into_iter().chain(unknown.as_deref()).chain(verified.as_deref());
-        for line in findings.iter().map(String::as_str).chain(notes) {
-            console.print_line(line_about(*group, line));
-        }
-        for line in kept_data.iter().map(|line| line_about(*group, line)) {
-            console.print_line(&line);
-            all_kept_data.push(line);
-        }
+        let notes = notes.chain(kept_data.iter().map(String::as_str));
+        lines.extend(notes.map(|line| line_about(*group, line)));
+        all_kept_data.extend(kept_data.iter().map(|line| line_about(*group, line)));
+        paragraphs.push((Reverse((health, !matches!(writes, Writes::Work(_)))), lines));
         if groups.is_all {
             documents.push(json!({"group": group, "health": health, "survival": survival}));
         } else if let Some(survival) = survival {
@@ -105,6 +113,9 @@ async fn report(context: &Context<'_>, groups: &Groups) -> (Health, Vec<String>)
         all_findings.extend(findings.iter().map(|line| line_about(*group, line)));
         worst = worst.max(health);
     }
+    // The first line is about the worst group.
+    paragraphs.sort_by_key(|(rank, _)| *rank);
+    paragraphs.iter().flat_map(|(_, lines)| lines).for_each(|line| console.print_line(line));
     if groups.is_all {
         console.set_json_field("groups", documents);
     }
@@ -134,11 +145,30 @@ fn healthy_line(name: &str, survival: Option<&SurvivalDocument>, view: &ClusterV
 /// How one group is.
 pub(super) struct Verdict {
     pub health: Health,
+    writes: Writes,
+    /// The last stop of writes, if that is what the operator has been called for.
+    interruption: Option<String>,
+    /// What explains `writes` comes first.
     pub findings: Vec<String>,
     /// `None`: the failures that it survives are unknown.
     survival: Option<SurvivalDocument>,
     /// What the members have kept, which does not affect their health.
     kept_data: Vec<String>,
+}
+
+impl Verdict {
+    /// Returns the findings after a first line that tells whether writes work, and why an operator is needed.
+    fn opening(&self) -> Vec<String> {
+        if let Some(interruption) = &self.interruption {
+            return [&[format!("{}. {interruption}.", self.writes)][..], &self.findings].concat();
+        }
+        let Some((first, others)) = self.findings.split_first() else {
+            return vec![format!("{}.", self.writes)];
+        };
+        let joint = if matches!(self.writes, Writes::Work(_)) { ", but" } else { ";" };
+        let first = first.strip_prefix("The ").map_or(first.clone(), |it| format!("the {it}"));
+        [&[format!("{}{joint} {first}", self.writes)][..], others].concat()
+    }
 }
 
 /// Asks the members of one group, and judges it.
@@ -159,15 +189,42 @@ fn judge(report: &ClusterReport<'_>) -> Verdict {
     let is_in_doubt = reported.stops_writes || !reported.silent.is_empty();
     if reported.names_gone_members {
         let said_better = vanished_members(view);
-        findings.retain(|finding| !said_better.contains(finding));
+        let is_risk = |it: &String| reported.tells_risk && it.starts_with(&survival.summary);
+        findings.retain(|finding| !said_better.contains(finding) && !is_risk(finding));
+    }
+    // The record of a member that does not answer is old.
+    for (name, sentence) in streaming_problems_by_name(view) {
+        findings.retain(|it| *it != sentence || !reported.silent.contains(&name.to_string()));
     }
     findings.extend(reported.known);
     findings.extend(reported.unknown);
+    let writes = Writes::of(report, matches!(health, Health::NoLeader | Health::NoWrites));
+    if let Some(leader) = view.leader_name().filter(|_| !matches!(writes, Writes::Work(_))) {
+        let is_cause = |it: &String| {
+            it.starts_with(&format!("{leader} "))
+                || it.starts_with(SUBJECT) && survival.lost.is_empty()
+        };
+        findings.sort_by_key(|it| !is_cause(it));
+    }
     if health == Health::Healthy && !findings.is_empty() {
         health = Health::Degraded;
     }
     let survival = (survival.is_at_risk || !is_in_doubt).then_some(survival);
-    Verdict { health, findings, survival, kept_data: reported.kept_data }
+    let interruption =
+        matches!(writes, Writes::Work(_)).then(|| describe_interruption(view, health)).flatten();
+    Verdict { health, writes, interruption, findings, survival, kept_data: reported.kept_data }
+}
+
+/// Describes the last stop of writes. In a degraded cluster, one that is old and has left no trace gives way to the findings.
+fn describe_interruption(view: &ClusterView, health: Health) -> Option<String> {
+    let (events, now) = (events_of(view), Local::now());
+    let last = last_interruption(&events, now.to_utc())?;
+    let is_missing =
+        |name: &MemberName| view.is_gone(name) || vanished_names(view).contains(&name.as_str());
+    let is_news = health == Health::Healthy
+        || now.to_utc() - last.at < RECENT
+        || last.member.as_ref().is_some_and(is_missing);
+    is_news.then(|| last.sentence(now.fixed_offset()))
 }
 
 /// Returns how the cluster is, and a sentence for everything that is wrong.
@@ -185,12 +242,15 @@ pub(super) fn assess_health(
         let health = if view.is_unlocked() { Health::NoLeader } else { Health::NoWrites };
         return (health, findings);
     }
-    let mut findings = streaming_problems(view);
+    // The embedded store tells of a member that is gone, and since when.
+    let is_told = |name: &MemberName| vanished_names(view).contains(&name.as_str());
+    let lagging = streaming_problems_by_name(view).into_iter().filter(|(name, _)| !is_told(name));
+    let mut findings = Vec::from_iter(lagging.map(|(_, sentence)| sentence));
     findings.extend(vanished_members(view));
     findings.extend(missing_synchronous_standbys(view));
     if is_paused(view) {
         findings
-            .push("the cluster is paused: no replica takes over if the leader fails".to_owned());
+            .push("the cluster is paused: no standby takes over if the leader fails".to_owned());
     }
     findings.extend(risk);
     let is_leader_gone = view.leader_name().is_some_and(|name| view.is_gone(name));
@@ -221,9 +281,9 @@ pub(super) fn summary(view: &ClusterView) -> String {
     let leader = view.leader_name().map_or("", |name| name.as_str());
     let delayed = delayed_replicas(view);
     let first = match view.members.len().saturating_sub(1 + delayed.len()) {
-        0 if delayed.is_empty() => format!("{leader} leads, without replicas"),
-        1 => format!("{leader} leads, 1 replica streams"),
-        replicas => format!("{leader} leads, {replicas} replicas stream"),
+        0 if delayed.is_empty() => format!("{leader} leads, without standbys"),
+        1 => format!("{leader} leads, 1 standby streams"),
+        replicas => format!("{leader} leads, {replicas} standbys stream"),
     };
     [vec![first], delayed].concat().join("; ")
 }
@@ -231,7 +291,8 @@ pub(super) fn summary(view: &ClusterView) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::cluster_health::tests::{cluster, complete_cluster};
+    use crate::model::cluster_health::tests::{cluster, complete_cluster, complete_record};
+    use crate::reports::cluster_report::{MemberReport, tests::answered};
     use serde_json::json;
 
     #[test]
@@ -254,7 +315,106 @@ mod tests {
                 "{changes:?}: {findings:?}"
             );
         }
-        assert_eq!(summary(&cluster(&[])), "p1 leads, 2 replicas stream");
+        assert_eq!(summary(&cluster(&[])), "p1 leads, 2 standbys stream");
+    }
+
+    /// Returns the lines about a cluster whose members give these answers; null is none.
+    fn opening(view: &ClusterView, answers: [serde_json::Value; 3]) -> Vec<String> {
+        let members = view.members.iter().zip(answers).map(|(member, status)| {
+            if status.is_null() {
+                MemberReport::silent(member.name.clone(), "refused")
+            } else {
+                answered(member.name.as_str(), status)
+            }
+        });
+        judge(&ClusterReport { view, members: members.collect() }).opening()
+    }
+
+    fn primary(problems: &[&str]) -> serde_json::Value {
+        let problems =
+            problems.iter().map(|kind| json!({"kind": kind, "what": "it", "advice": "act"}));
+        json!({"state": "running", "role": "primary", "problems": Vec::from_iter(problems)})
+    }
+
+    #[test]
+    fn the_first_line_tells_whether_writes_work() {
+        let stopped = || vec![("members/p2", Some(json!({"state": "stopped"})))];
+        let paused = || ("config", Some(json!({"pause": true})));
+        let follows = vec![
+            ("config", Some(json!({"standby_cluster": {"restore_command": "c"}}))),
+            ("members/p1", complete_record("standby_leader")),
+        ];
+        let standby_leader = json!({"state": "running", "role": "standby_leader"});
+        for (changes, of_leader, expected) in [
+            (vec![], primary(&[]), "Writes work on p1."),
+            (stopped(), primary(&[]), "Writes work on p1, but p2 does not stream"),
+            (
+                vec![],
+                primary(&["backup"]),
+                "Writes work on p1, but the cluster has a problem (backup)",
+            ),
+            (stopped(), json!(null), "Writes may not work on p1; p1 does not answer"),
+            (
+                stopped(),
+                primary(&["read_only"]),
+                "Writes may not work on p1; p1 has a problem (read_only)",
+            ),
+            (
+                vec![("leader", None)],
+                json!({}),
+                "Writes do not work; no member has the leader lock",
+            ),
+            (
+                vec![paused(), ("leader", None), ("members/p1", None)],
+                json!({}),
+                "Writes may not work",
+            ),
+            (follows, standby_leader, "p1 leads this standby cluster"),
+        ] {
+            let lines = opening(&complete_cluster(&changes), [of_leader, json!({}), json!({})]);
+            assert!(lines[0].starts_with(expected), "{lines:?}");
+        }
+    }
+
+    #[test]
+    fn the_first_line_has_the_last_interruption() {
+        let (whole, dead) = (("members/p3", complete_record("replica")), ("members/p3", None));
+        let paused = ("config", Some(json!({"pause": true})));
+        for (change, minutes, is_told) in [
+            (whole.clone(), 600, true),
+            (whole, 3000, false),
+            (dead, 600, true),
+            (paused.clone(), 1, true),
+            (paused, 600, false),
+            (("leader", None), 1, false),
+        ] {
+            let event = json!({
+                "at": chrono::Utc::now() - TimeDelta::minutes(minutes), "kind": "failover", "member": "p3",
+                "what": "p3 died", "writes_stopped_ms": 2100, "commits_lost": false,
+            });
+            let view = complete_cluster(&[change, ("events", Some(json!([event])))]);
+            let lines = opening(&view, [primary(&[]), json!({}), json!({})]);
+            let has_all = lines[0].starts_with("Writes work on p1. p3 died at ")
+                && lines[0].ends_with("; writes stopped for 2 s; no confirmed commit was lost.");
+            assert_eq!(has_all, is_told, "{minutes}: {lines:?}");
+        }
+    }
+
+    #[test]
+    fn a_dead_member_is_told_once() {
+        let server =
+            |name, since: Option<i64>| json!({"name": name, "is_voter": true, "gone_since": since});
+        let servers = [server("p1", None), server("p2", None), server("p3", Some(1))];
+        let view = complete_cluster(&[("store", Some(json!({"servers": servers})))]);
+        let lines = opening(&view, [primary(&["dcs_voters"]), json!({}), json!(null)]);
+        assert!(
+            matches!(&lines[..], [it] if it.contains("Effect: The cluster survives no failure")),
+            "{lines:?}"
+        );
+        // A former primary whose death the store has not noticed.
+        let view = complete_cluster(&[("members/p3", complete_record("primary"))]);
+        let lines = opening(&view, [primary(&[]), json!({}), json!(null)]);
+        assert!(matches!(&lines[..], [it] if it.contains("p3 does not answer")), "{lines:?}");
     }
 
     #[test]

@@ -8,7 +8,7 @@ use crate::output::Format;
 use crate::output::cluster_document::group_documents;
 use crate::output::cluster_table::{self, Layout};
 use crate::reports::cluster_report::{ClusterReport, Questions};
-use crate::reports::reported_problem;
+use crate::reports::{reported_problem, roll_call};
 use chrono::Local;
 use futures::future::{join_all, try_join_all};
 use hathi_dcs::ClusterView;
@@ -140,20 +140,24 @@ pub async fn print_clusters(
         };
         names.push(name);
     }
-    let clusters = try_join_all(names.iter().map(|name| context.connect(name))).await?;
+    let clusters =
+        try_join_all(names.iter().map(|it| roll_call::read(context, it, context.connect(it))))
+            .await?;
     let Some(interval) = interval else {
-        let views = load_views(&clusters).await?;
+        let views = load_views(context, &clusters).await?;
         if console.is_json() {
             let documents = views.iter().flat_map(|groups| group_documents(groups, listing.site));
             console.set_json_field("clusters", documents.collect::<Value>());
-        } else {
-            console.print_line(listing.with_time(&listing.tables(&views)));
-        }
-        // The other formats are for programs that expect patronictl's output to the letter.
-        if !console.is_json() && listing.layout.is_pretty() {
-            for groups in &views {
-                print_problems(context, groups).await;
+        } else if listing.layout.is_pretty() {
+            for (at, groups) in views.iter().enumerate() {
+                let table =
+                    cluster_table::text(groups, listing.layout, listing.extended, listing.site);
+                console.print_line(if at == 0 { listing.with_time(&table) } else { table });
+                print_problems(context, groups, listing.layout).await;
             }
+        } else {
+            // The other formats are for programs that expect patronictl's output to the letter.
+            console.print_line(listing.with_time(&listing.tables(&views)));
         }
         return Ok(Outcome::Done);
     };
@@ -161,11 +165,11 @@ pub async fn print_clusters(
         let why = "--json prints one document at the end, and a watch has none: use -f json";
         return Err(CtlError::Usage(why.to_owned()));
     }
-    watch(console, &clusters, listing, interval).await
+    watch(context, &clusters, listing, interval).await
 }
 
 /// Asks the members of all groups at the same time, and prints what they report.
-async fn print_problems(context: &Context<'_>, groups: &Groups) {
+async fn print_problems(context: &Context<'_>, groups: &Groups, layout: Layout) {
     let questions = Questions::Problems(reported_problem::SHORT_TIMEOUT);
     let requests = groups
         .views
@@ -173,27 +177,30 @@ async fn print_problems(context: &Context<'_>, groups: &Groups) {
         .map(|(_, view)| ClusterReport::collect(&context.members, view, &view.members, questions));
     for ((group, view), report) in groups.views.iter().zip(join_all(requests).await) {
         let reported = reported_problem::describe(&report);
-        for line in doubt_line(view, &reported.silent).iter().chain(&reported.known) {
+        let survival = survival_line(view, layout).filter(|_| !reported.tells_risk);
+        let doubt = doubt_line(view, &reported.silent);
+        for line in survival.iter().chain(&doubt).chain(&reported.known) {
             context.console.print_line(format!(" {}", line_about(*group, line)));
         }
     }
 }
 
-async fn load_views(clusters: &[Cluster]) -> Result<Vec<Groups>, CtlError> {
-    try_join_all(clusters.iter().map(Cluster::load_groups)).await
+async fn load_views(context: &Context<'_>, clusters: &[Cluster]) -> Result<Vec<Groups>, CtlError> {
+    try_join_all(clusters.iter().map(|it| roll_call::read(context, &it.name, it.load_groups())))
+        .await
 }
 
 /// Shows the clusters again after each change, and at least once a round. After the first round an unreachable DCS
 /// does not end it: the operator may be waiting for its return.
 async fn watch(
-    console: &Console,
+    context: &Context<'_>,
     clusters: &[Cluster],
     listing: Listing<'_>,
     interval: Duration,
 ) -> Result<Outcome, CtlError> {
     let mut changes = ClusterChanges::of(clusters);
-    let screen = Screen { console, is_terminal: io::stdout().is_terminal() };
-    let mut last_tables = listing.tables(&load_views(clusters).await?);
+    let screen = Screen { console: context.console, is_terminal: io::stdout().is_terminal() };
+    let mut last_tables = listing.tables(&load_views(context, clusters).await?);
     screen.paint(&listing.with_time(&last_tables));
     let mut next_round = Instant::now() + interval;
     // An error is on the screen, which the next answer replaces even if it tells nothing new.
@@ -204,7 +211,7 @@ async fn watch(
         if is_due {
             next_round = Instant::now() + interval;
         }
-        match load_views(clusters).await {
+        match load_views(context, clusters).await {
             Ok(views) => {
                 let tables = listing.tables(&views);
                 if is_due || is_outdated || tables != last_tables {

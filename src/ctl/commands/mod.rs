@@ -75,7 +75,7 @@ pub enum CtlCommand {
     Restart(restart::RestartArguments),
     /// Reload the configuration of members
     Reload(reload::ReloadArguments),
-    /// Make a replica copy all data again
+    /// Make a standby copy all data again
     Reinit(reinit::ReinitArguments),
     /// Discard scheduled restarts or a scheduled switchover
     Flush(flush::FlushArguments),
@@ -85,7 +85,7 @@ pub enum CtlCommand {
     Pause(pause::PauseArguments),
     /// Switch automatic failover on again
     Resume(pause::ResumeArguments),
-    /// Remove a cluster from the DCS
+    /// Remove a cluster from the store
     Remove(remove::RemoveArguments),
     /// Take a backup now, or list the last ones
     Backup(backup::BackupArguments),
@@ -105,13 +105,13 @@ pub enum CtlCommand {
     PromoteCluster(standby_cluster::PromoteClusterArguments),
     /// Wait until the cluster is as a script needs it
     Wait(wait::WaitArguments),
-    /// Tell by the exit code whether the cluster is healthy: 0, degraded: 1, or without a leader or writes: 2
+    /// Tell whether writes work, and what is wrong; exit code 0: healthy, 1: degraded, 2: no writes, 3: unknown
     Health(health::HealthArguments),
-    /// Check configuration, DCS, certificates, PostgreSQL, clocks, slots and more
+    /// Check configuration, store, certificates, PostgreSQL, clocks, slots and more
     Doctor(doctor::DoctorArguments),
     /// Show how the standbys differ from the leader
     Diff(diff::DiffArguments),
-    /// Show, change, save or move the DCS
+    /// Show, change, save or move the store
     #[command(subcommand)]
     Dcs(dcs::DcsCommand),
     /// Tell why a member is the leader, or is not

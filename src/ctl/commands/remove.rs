@@ -31,7 +31,7 @@ pub struct RemoveArguments {
 pub async fn run(context: &Context<'_>, arguments: &RemoveArguments) -> Result<Outcome, CtlError> {
     if context.api_url.is_some() {
         return Err(CtlError::refused(
-            "the REST API cannot remove a cluster: name its DCS with -c or -d, in place of --api-url",
+            "the REST API cannot remove a cluster: name its store with -c or -d, in place of --api-url",
         ));
     }
     context.require_named_group()?;

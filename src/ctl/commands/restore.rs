@@ -146,7 +146,7 @@ fn describe(target: &RestoreTarget) -> String {
 /// Refuses a cluster in which the members would not do their parts.
 fn check_cluster(view: &ClusterView) -> Result<(), String> {
     let why = if view.config.is_none() || view.system_id().is_none() {
-        "the DCS has no such cluster: check its name; `hathi init --from-backup REPOSITORY` makes a new cluster from a backup"
+        "the store has no such cluster: check its name; `hathi init --from-backup REPOSITORY` makes a new cluster from a backup"
     } else if dynamic_settings::is_paused(view) {
         "the cluster is paused: run `hathi ctl resume` first"
     } else if dynamic_settings::is_standby_cluster(view) {

@@ -21,7 +21,7 @@ pub async fn run(
     let view = cluster.load_view().await?;
     if view.unreadable_config.is_some() {
         return Err(CtlError::refused(format!(
-            "the configuration of {} in the DCS is not a JSON object; `edit-config --replace FILE` stores a new one",
+            "the configuration of {} in the store is not a JSON object; `edit-config --replace FILE` stores a new one",
             cluster.name
         )));
     }

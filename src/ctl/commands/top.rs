@@ -13,7 +13,9 @@ mod screen;
 mod state;
 
 use crate::connection::{Cluster, ClusterChanges, Context};
+use crate::console::Console;
 use crate::outcome::{CtlError, Outcome};
+use crate::reports::roll_call;
 use futures::future::{Fuse, LocalBoxFuture};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, Stream, StreamExt, stream};
@@ -44,10 +46,21 @@ pub async fn run(context: &Context<'_>, arguments: &TopArguments) -> Result<Outc
         let text = "top draws on a terminal, and there is none: use `list -w 2`";
         return Err(CtlError::Usage(text.to_owned()));
     }
-    let cluster = super::connect(context, arguments.cluster_name.as_deref()).await?;
-    let mut state = TopState::new(&cluster.label(), cluster.load_view().await?);
+    let name = context.cluster_name(arguments.cluster_name.as_deref())?;
+    let cluster = roll_call::read(context, &name, context.connect(&name)).await?;
+    let mut state = match roll_call::read(context, &name, cluster.load_view()).await {
+        Err(error @ CtlError::NoStore(_)) => {
+            let mut state = TopState::new(&cluster.label(), ClusterView::default());
+            state.observe(Err(error), Duration::ZERO);
+            state
+        }
+        view => TopState::new(&cluster.label(), view?),
+    };
+    // Nothing may be printed into the picture.
+    let silent = Console::silent();
+    let reader = context.with_console(&silent);
     let began = Instant::now();
-    let mut views = pin!(watch_views(&cluster));
+    let mut views = pin!(watch_views(&reader, &cluster));
     let mut terminated = pin!(wait_for_termination());
     // The answer of the members to the last question, while they prepare it.
     let mut plan: Fuse<LocalBoxFuture<'_, Vec<String>>> = Fuse::terminated();
@@ -86,11 +99,14 @@ pub async fn run(context: &Context<'_>, arguments: &TopArguments) -> Result<Outc
 }
 
 /// Reads the cluster after each change. A stream, so that a key never interrupts a read.
-fn watch_views(cluster: &Cluster) -> impl Stream<Item = Result<ClusterView, CtlError>> {
+fn watch_views(
+    context: &Context<'_>,
+    cluster: &Cluster,
+) -> impl Stream<Item = Result<ClusterView, CtlError>> {
     stream::unfold(ClusterChanges::of([cluster]), move |mut changes| async move {
         sleep(MIN_READ_INTERVAL).await;
         changes.next(Instant::now() + MAX_READ_INTERVAL).await;
-        Some((cluster.load_view().await, changes))
+        Some((roll_call::read(context, &cluster.name, cluster.load_view()).await, changes))
     })
 }
 

@@ -227,7 +227,7 @@ impl OperationRequest for NewUpgrade {
 
     fn new_record(&self, id: String, view: &ClusterView) -> Result<Upgrade, String> {
         if view.config.is_none() {
-            return Err("the DCS has no such cluster: check its name and the namespace".into());
+            return Err("the store has no such cluster: check its name and the namespace".into());
         }
         let leader = check_cluster(view, self.request.held_back.as_ref())?;
         let system_id = view.initialize.clone().unwrap_or_default();

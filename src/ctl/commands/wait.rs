@@ -20,7 +20,7 @@ const SHORTEST_READ: Duration = Duration::from_secs(1);
 pub enum Condition {
     /// A leader accepts writes
     Leader,
-    /// Every replica streams from the leader's timeline
+    /// Every standby streams from the leader's timeline
     AllStreaming,
     /// No parameter waits for a restart
     NoPendingRestart,
@@ -57,7 +57,7 @@ pub async fn run(context: &Context<'_>, arguments: &WaitArguments) -> Result<Out
             let read = applied_config::load_view_when_applied(context, &cluster, by);
             let late = |_| {
                 Err(CtlError::refused(
-                    "the DCS or a member does not answer; hathi ctl doctor shows which",
+                    "the store or a member does not answer; hathi ctl doctor shows which",
                 ))
             };
             tokio::time::timeout(left + SHORTEST_READ, read).await.unwrap_or_else(late)
@@ -122,7 +122,7 @@ impl Condition {
                     joining_members(view, this_node),
                 ]
                 .concat(),
-                "all replicas stream",
+                "all standbys stream",
             ),
             Self::NoPendingRestart => unless(pending_restarts(view), "no member needs a restart"),
             Self::Sync => {
@@ -184,10 +184,10 @@ mod tests {
             (Condition::Leader, "p1 is the leader", vec![("leader", None)]),
             (
                 Condition::AllStreaming,
-                "all replicas stream",
+                "all standbys stream",
                 vec![("status", Some(json!({"optime": 5, "retain_slots": ["p1", "gone"]})))],
             ),
-            (Condition::AllStreaming, "all replicas stream", vec![("members/p2", Some(json!({})))]),
+            (Condition::AllStreaming, "all standbys stream", vec![("members/p2", Some(json!({})))]),
             (
                 Condition::NoPendingRestart,
                 "no member needs a restart",

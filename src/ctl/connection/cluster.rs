@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 /// What to do if the DCS does not answer.
-const CHECK_DCS: &str = "check that the DCS runs and that its address is right";
+const CHECK_DCS: &str = "check that the store runs and that its address is right";
 
 /// One cluster, and the way to its records.
 #[derive(Clone)]
@@ -173,7 +173,7 @@ impl Cluster {
             let view = self.load_view().await?;
             let Some(Stored { value: stored, version }) = &view.config else {
                 return Err(CtlError::refused(
-                    "the DCS has no such cluster: check its name and the namespace",
+                    "the store has no such cluster: check its name and the namespace",
                 ));
             };
             let mut config = (**stored).clone();
@@ -196,13 +196,13 @@ impl Cluster {
 /// Turns an error of the DCS into the line for the operator.
 impl From<DcsError> for CtlError {
     fn from(error: DcsError) -> Self {
-        Self::refused(match &error {
+        Self::NoStore(match &error {
             DcsError::Unreachable { store, why, .. } if store == rest_store::NAME => {
-                format!(
+                return Self::refused(format!(
                     "no answer from {store}: {why}; check that the member's agent runs and that --api-url is right"
-                )
+                ));
             }
-            DcsError::Unreachable { store, .. } if store == "raft" => {
+            DcsError::Unreachable { store, .. } if store == DcsError::EMBEDDED => {
                 format!("{error}; the agents are the store, so check that they run")
             }
             // Not every client measures how long it tried.
@@ -213,7 +213,7 @@ impl From<DcsError> for CtlError {
             DcsError::NotOwner { .. }
             | DcsError::Conflict { .. }
             | DcsError::Refused { .. }
-            | DcsError::NotRetriable { .. } => error.to_string(),
+            | DcsError::NotRetriable { .. } => return Self::refused(error.to_string()),
         })
     }
 }
@@ -236,7 +236,7 @@ mod tests {
             ),
         ] {
             let error = DcsError::unreachable(store, tried_ms, "closed");
-            assert_eq!(CtlError::from(error), CtlError::refused(expected));
+            assert_eq!(CtlError::from(error).to_string(), expected);
         }
     }
 }

@@ -72,7 +72,7 @@ impl<'a> Context<'a> {
         let (api_url, login) = api_url.map(api_url::parse).transpose()?.unzip();
         if api_url.is_some() && options.group.is_some() {
             return Err(CtlError::refused(
-                "--api-url reaches only the Citus group of its member: leave out --group, or name the DCS with -c or -d",
+                "--api-url reaches only the Citus group of its member: leave out --group, or name the store with -c or -d",
             ));
         }
         config.ctl.authentication = login.flatten().or(config.ctl.authentication);

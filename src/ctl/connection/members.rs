@@ -150,7 +150,7 @@ pub fn body_text(answer: &HttpAnswer) -> String {
 }
 
 /// Returns the moment at which this time limit ends, if it begins now.
-pub(super) fn deadline(limit: Duration) -> Deadline {
+pub fn deadline(limit: Duration) -> Deadline {
     Deadline::in_ms(u64::try_from(limit.as_millis()).unwrap_or(u64::MAX))
 }
 
@@ -158,7 +158,7 @@ fn published_url(member: &Member, path: &str) -> Result<String, MemberError> {
     let published = member.data.api_url.as_deref();
     published.and_then(|url| endpoint(url, path)).ok_or_else(|| MemberError {
         member: member.name.clone(),
-        why: "its record in the DCS names no REST API".to_owned(),
+        why: "its record in the store names no REST API".to_owned(),
         may_have_acted: false,
     })
 }

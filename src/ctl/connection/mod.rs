@@ -15,6 +15,6 @@ pub use changes::ClusterChanges;
 pub use cluster::Cluster;
 pub use context::{Context, GROUP_IS_REQUIRED, check_config_file};
 pub use member_login::MemberLogin;
-pub use members::{FORCED_CONFIG, MemberClient, MemberError};
+pub use members::{FORCED_CONFIG, MemberClient, MemberError, deadline};
 pub use secret_channel::ask_member;
-pub use server_probe::is_open;
+pub use server_probe::{describe_servers, is_open};

@@ -103,6 +103,9 @@ impl RestStore {
             }
             // `/config` of a cluster without a configuration.
             StatusCode::BAD_GATEWAY if path == "config" => Ok(Value::Null),
+            StatusCode::SERVICE_UNAVAILABLE if path.starts_with("cluster") => Err(
+                DcsError::unreachable("the store", 0, format!("{} answers {status}", self.base)),
+            ),
             status => Err(self.refused(format!("/{path}: {status}: {body}"))),
         }
     }
@@ -147,7 +150,9 @@ impl RestStore {
     fn unsupported(&self, what: &str) -> DcsError {
         DcsError::NotRetriable {
             store: NAME.to_owned(),
-            why: format!("{what} needs the DCS itself: use -c FILE or -d URL instead of --api-url"),
+            why: format!(
+                "{what} needs the store itself: use -c FILE or -d URL instead of --api-url"
+            ),
         }
     }
 }

@@ -35,7 +35,9 @@ pub async fn wait_until_all_refuse(section: &DcsSection) -> DcsError {
     loop {
         match probe_servers(&servers).await {
             Some(why) if had_refused => {
-                return DcsError::unreachable(section.name(), boottime().since(began), why);
+                let is_embedded = matches!(section, DcsSection::Raft(_));
+                let store = if is_embedded { DcsError::EMBEDDED } else { section.name() };
+                return DcsError::unreachable(store, boottime().since(began), why);
             }
             refused => had_refused = refused.is_some(),
         }
@@ -99,7 +101,7 @@ mod tests {
         let (send_long_running, send) = tokio::join!(send_long_running, send);
         assert!(send_long_running.is_err(), "{send_long_running:?}");
         let error = send.unwrap().to_string();
-        assert!(error.starts_with("no answer from raft within "), "{error}");
+        assert!(error.starts_with("no answer from the embedded store within "), "{error}");
         assert!(closed.iter().all(|port| error.contains(&port.to_string())), "{error}");
     }
 }

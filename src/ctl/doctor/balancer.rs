@@ -28,7 +28,7 @@ pub fn check_routing(view: &ClusterView, results: &[MemberReport]) -> Vec<Findin
         }
         [primary] => {
             let others = if replicas.is_empty() { "none".to_owned() } else { replicas.join(", ") };
-            Finding::good(Check::Balancer, subject, format!("primary {primary}, replicas {others}"))
+            Finding::good(Check::Balancer, subject, format!("primary {primary}, standbys {others}"))
         }
         several => {
             let what = format!("{} all answer GET /{path} with 200", several.join(", "));
@@ -45,7 +45,7 @@ pub fn check_routing(view: &ClusterView, results: &[MemberReport]) -> Vec<Findin
     };
     if replicas.is_empty() && view.members.iter().any(|member| is_for_clients(&member)) {
         let what = "no member answers GET /replica with 200: clients that only read find no server";
-        let advice = "hathi ctl list shows the state of the replicas";
+        let advice = "hathi ctl list shows the state of the standbys";
         findings.push(Finding::warning(Check::Balancer, subject, what, advice));
     }
     findings
@@ -61,12 +61,12 @@ mod tests {
 
     #[test]
     fn there_is_exactly_one_primary() {
-        let good = (Severity::Good, "primary p1, replicas p2, p3");
+        let good = (Severity::Good, "primary p1, standbys p2, p3");
         let no_reader = (Severity::Warning, "clients that only read");
         // For each member: P is a primary, r a replica.
         for (answers, expected) in [
             ("Prr", vec![good]),
-            ("P--", vec![(Severity::Good, "replicas none"), no_reader]),
+            ("P--", vec![(Severity::Good, "standbys none"), no_reader]),
             ("-rr", vec![(Severity::Error, "GET /primary with 200: clients that write")]),
             ("PPr", vec![(Severity::Error, "p1, p2 all answer")]),
             ("", vec![]),

@@ -11,7 +11,8 @@ use std::time::{Duration, Instant};
 
 /// Reads the cluster twice: the second time tells what a request costs on an open connection.
 pub async fn load_and_check(context: &Context<'_>, name: &str) -> (Option<Groups>, Vec<Finding>) {
-    let store = context.config.dcs.as_ref().map_or("DCS", |section| section.name());
+    let store = context.config.dcs.as_ref().map(DcsSection::name);
+    let store = store.filter(|name| *name != "raft").unwrap_or("store");
     let subject = context.api_url.as_deref().unwrap_or(store);
     let read = async {
         let cluster = context.connect(name).await?;

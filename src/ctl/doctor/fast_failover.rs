@@ -48,7 +48,7 @@ fn advice(obstacle: Obstacle, on_pause: &str) -> Option<&str> {
         ),
         Obstacle::NoPrimary => Some("hathi ctl explain shows why no member leads"),
         Obstacle::NoSynchronousStandby => {
-            Some("bring replicas back, or add one without the tags nosync and nofailover")
+            Some("bring standbys back, or add one without the tags nosync and nofailover")
         }
     }
 }
@@ -75,7 +75,7 @@ mod tests {
             ),
             (vec![reports("asynchronous")], (Warning, "is off; set synchronous_mode to quorum")),
             (vec![("members/p3", Some(json!({})))], (Warning, "p3 does not take part")),
-            (vec![("sync", None)], (Warning, "bring replicas back")),
+            (vec![("sync", None)], (Warning, "bring standbys back")),
         ] {
             assert_findings(check_cluster(&armed_cluster(&changes)).as_slice(), &[expected]);
         }

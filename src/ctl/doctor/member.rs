@@ -82,7 +82,7 @@ fn check_member(view: &ClusterView, member: &MemberReport) -> Vec<Finding> {
     // This line is also that of `fencing` and of `backup`, which read the same diagnostics.
     if member.lacks_diagnostics() {
         let what = format!(
-            "its lease, checks, archive and requests to the DCS are not checked: {NO_DIAGNOSTICS}"
+            "its lease, checks, archive and requests to the store are not checked: {NO_DIAGNOSTICS}"
         );
         findings.push(Finding::skipped(Check::Member, name, what));
     }
@@ -94,9 +94,8 @@ fn check_member(view: &ClusterView, member: &MemberReport) -> Vec<Finding> {
     if let Some(seconds) =
         silent.filter(|seconds| *seconds > i64::from(dynamic_settings::timing(view).ttl))
     {
-        let what = format!("it has not reached the DCS for {seconds} s");
-        let advice =
-            "check the network between this member and the DCS: without it the member cannot lead";
+        let what = format!("it has not reached the store for {seconds} s");
+        let advice = "check the network between this member and the store: without it the member cannot lead";
         findings.push(Finding::error(Check::Member, name, what, advice));
     }
     let micros = member.diagnostics().and_then(|it| it.mean_store_request_micros);
@@ -104,7 +103,7 @@ fn check_member(view: &ClusterView, member: &MemberReport) -> Vec<Finding> {
         && is_slow(mean, view)
     {
         let what = format!(
-            "its requests to the DCS took {:.0} ms on average since its agent started",
+            "its requests to the store took {:.0} ms on average since its agent started",
             mean.as_secs_f64() * 1000.0
         );
         let advice = "look at the network between them, or raise retry_timeout and ttl";
@@ -129,7 +128,7 @@ mod tests {
         let member = MemberReport { is_alive: None, runs_hathi: true, ..good };
         let expected = [
             (Severity::Skipped, "/liveness"),
-            (Severity::Skipped, "archive and requests to the DCS are not checked: its version"),
+            (Severity::Skipped, "archive and requests to the store are not checked: its version"),
         ];
         assert_findings(&check_agents(&cluster(&[]), &[member]), &expected);
     }

@@ -30,13 +30,14 @@ mod replication;
 mod sites;
 
 pub use backup::describe_archive_lag;
-pub use finding::Severity;
+pub use finding::{Check, Finding, Severity};
 pub use postgres::format_version;
 
 use crate::connection::Context;
+use crate::model::cluster_health::vanished_names;
 use crate::model::groups::Group;
 use crate::reports::cluster_report::{ClusterReport, Questions};
-use finding::{Check, Finding};
+use crate::reports::reported_problem::next_failure;
 use hathi_dcs::ClusterView;
 use hathi_model::backup::Backups;
 use hathi_tasks::join_all;
@@ -90,7 +91,9 @@ fn judge(name: &str, report: &ClusterReport<'_>) -> Vec<Finding> {
     findings.extend(replication::check_cluster(view));
     // The figure does not count on a member that is known to be gone.
     let do_all_answer = members.iter().all(|it| it.status.is_ok() || view.is_gone(&it.name));
-    findings.extend(replication::check_survival(view, do_all_answer));
+    // The finding about a member that is gone is the cause of that risk.
+    let is_told = !vanished_names(view).is_empty() && next_failure(view).is_some();
+    findings.extend(replication::check_survival(view, do_all_answer).filter(|_| !is_told));
     findings.extend(fast_failover::check_cluster(view));
     findings.extend(member::check_agents(view, members));
     findings.extend(postgres::check_servers(name, view, members));

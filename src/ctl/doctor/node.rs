@@ -83,7 +83,7 @@ fn check_warnings(subject: &str, warnings: &[ConfigIssue], has_config: bool) -> 
 pub fn missing_record(local: &Local, view: &ClusterView) -> Option<Finding> {
     let is_missing = view.member(&local.name).is_none();
     is_missing.then(|| {
-        let what = format!("{} has no record in the DCS: its agent does not run", local.name);
+        let what = format!("{} has no record in the store: its agent does not run", local.name);
         Finding::error(Check::Member, "this node", what, "start the agent, and read its log")
     })
 }

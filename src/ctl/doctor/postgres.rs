@@ -72,7 +72,7 @@ fn check_versions(members: &[MemberReport]) -> Option<Finding> {
         .iter()
         .map(|(version, of)| format!("{} on {}", format_version(*version), names(of)));
     let what = format!("their versions differ: {}", each.collect::<Vec<_>>().join("; "));
-    let advice = "update the older ones, replicas first";
+    let advice = "update the older ones, standbys first";
     Some(Finding::warning(Check::Postgresql, "members", what, advice))
 }
 

@@ -37,7 +37,7 @@ pub fn check_cluster(view: &ClusterView) -> Vec<Finding> {
                 ));
             }
             if dynamic_settings::is_synchronous(view) {
-                let advice = "commits are safe on fewer members, or wait: bring replicas back";
+                let advice = "commits are safe on fewer members, or wait: bring standbys back";
                 let missing = missing_synchronous_standbys(view);
                 findings.extend(missing.map(|what| warning(what, advice)));
                 findings.extend(check_node_count(view));
@@ -46,8 +46,8 @@ pub fn check_cluster(view: &ClusterView) -> Vec<Finding> {
             findings.extend(delayed.map(|it| Finding::good(Check::Replication, "cluster", it)));
             if findings.is_empty() {
                 let what = match view.members.len().saturating_sub(1) {
-                    0 => format!("{} leads, without replicas", leader.name),
-                    _ => format!("{} leads, and all replicas stream", leader.name),
+                    0 => format!("{} leads, without standbys", leader.name),
+                    _ => format!("{} leads, and all standbys stream", leader.name),
                 };
                 findings.push(Finding::good(Check::Replication, "cluster", what));
             }
@@ -56,7 +56,7 @@ pub fn check_cluster(view: &ClusterView) -> Vec<Finding> {
     let advice = ProblemKind::MemberGone.advice_for(&vanished_names(view)).to_string();
     findings.extend(vanished_members(view).into_iter().map(|what| warning(what, &advice)));
     if dynamic_settings::is_paused(view) {
-        let what = "it is paused: no replica takes over if the leader fails".to_owned();
+        let what = "it is paused: no standby takes over if the leader fails".to_owned();
         findings.push(warning(what, &pause_advice(view)));
     }
     findings.extend(view.members.iter().filter_map(check_backlog));
@@ -160,7 +160,7 @@ mod tests {
 
     #[test]
     fn a_cluster_without_protection_is_told() {
-        let good = (Severity::Good, "p1 leads, and all replicas stream");
+        let good = (Severity::Good, "p1 leads, and all standbys stream");
         let stopped = ("members/p2", Some(json!({"state": "stopped"})));
         let sync = ("config", Some(json!({"synchronous_mode": true})));
         for (changes, expected) in [

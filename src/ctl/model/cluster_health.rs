@@ -11,6 +11,7 @@ use hathi_dcs::{
 use hathi_ha::survival::Forecast;
 use hathi_model::advice::describe_delay;
 use hathi_model::operation::OperationKind;
+pub use hathi_rest::cluster::vanished_names;
 use std::collections::BTreeSet;
 
 /// Returns the leader if its PostgreSQL does its work: it accepts writes, or leads a standby cluster.
@@ -21,7 +22,7 @@ pub fn working_leader(view: &ClusterView) -> Result<&Member, String> {
     let Some(name) = view.leader_name() else {
         return Err(match view.initialize.as_deref() {
             None if view.members.is_empty() => {
-                "the DCS has no such cluster: check its name and the namespace".to_owned()
+                "the store has no such cluster: check its name and the namespace".to_owned()
             }
             None | Some("") => "no leader yet: the cluster is not initialized".to_owned(),
             Some(_) => "no member has the leader lock".to_owned(),
@@ -210,26 +211,6 @@ pub fn uncompared_candidates(view: &ClusterView, forecast: &Forecast) -> Vec<Str
 pub fn describe_uncompared(names: &[String]) -> Option<String> {
     let names = (!names.is_empty()).then(|| names.join(" or "))?;
     Some(format!("it is unknown whether {names} differs from the leader; see `hathi ctl diff`"))
-}
-
-/// Returns the names of the members of [`vanished_members`], or else those of their slots.
-pub fn vanished_names(view: &ClusterView) -> Vec<&str> {
-    let of_store = view.store.as_ref().map(StoreRecord::gone_names).unwrap_or_default();
-    if !of_store.is_empty() {
-        return of_store;
-    }
-    let is_gone = |slot: &&str| {
-        !view.members.iter().any(|member| member.name.slot_name() == *slot)
-            && !view.is_removed(slot)
-    };
-    let slots = view.status.retain_slots.iter().map(String::as_str).filter(is_gone);
-    let Some(store) = &view.store else { return slots.collect() };
-    // The embedded store lists every member, so any other slot is that of a former name.
-    let name = |slot| {
-        let mut names = store.servers.iter().map(|server| server.name.as_str());
-        names.find(|name| MemberName::from(*name).slot_name() == slot)
-    };
-    slots.filter_map(name).collect()
 }
 
 /// Returns a sentence for each node that is joining: the embedded store lists it, it has a Pod, or it is `this_node`, and it

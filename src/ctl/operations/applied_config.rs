@@ -53,7 +53,7 @@ pub async fn load_view_when_applied(
         match answers.iter().find(|(_, is_pending)| matches!(is_pending, Ok(true))) {
             Some(_) if !wait.is_over() => Ok(None),
             Some((name, _)) => Err(CtlError::refused(format!(
-                "{name} has not applied the dynamic configuration yet; hathi ctl doctor shows whether it reaches the DCS"
+                "{name} has not applied the dynamic configuration yet; hathi ctl doctor shows whether it reaches the store"
             ))),
             None if answers.iter().any(|(_, answer)| has_grace(answer, wait)) => Ok(None),
             None => {

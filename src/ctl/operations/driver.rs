@@ -61,7 +61,7 @@ impl<'a> Driver<'a> {
     ) -> Result<Self, CtlError> {
         if context.api_url.is_some() {
             return Err(CtlError::refused(format!(
-                "the REST API cannot {} a cluster: name its DCS with -c or -d, in place of --api-url",
+                "the REST API cannot {} a cluster: name its store with -c or -d, in place of --api-url",
                 kind.name()
             )));
         }

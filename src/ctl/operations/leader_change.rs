@@ -82,7 +82,7 @@ async fn send_and_wait(
         return Ok(reply);
     }
     context.console.print_notice(format!(
-        "The {} is in progress; the DCS will show how it ends",
+        "The {} is in progress; the store will show how it ends",
         request.action()
     ));
     Ok(wait_for_result(context, cluster, view, request).await.unwrap_or(reply))

@@ -3,7 +3,7 @@
 use crate::model::groups::Groups;
 use hathi_dcs::ClusterView;
 use hathi_model::cluster_settings::ClusterSettings;
-use hathi_rest::cluster::ClusterDocument;
+use hathi_rest::cluster::{ClusterDocument, members_without_record};
 use serde_json::{Map, Value, json};
 
 /// Describes the cluster as `GET /cluster` does, with the same names. `pause`, `scheduled_switchover` and
@@ -23,6 +23,16 @@ pub fn api_document(name: &str, view: &ClusterView) -> ClusterDocument {
     let mut document = ClusterDocument::new(name, view, &ClusterSettings::stored(view));
     for member in document.members.iter_mut().filter(|member| member.is_gone) {
         "gone".clone_into(&mut member.state);
+    }
+    document
+}
+
+/// As [`api_document`], for people: a member that has lost its record keeps its place.
+pub fn shown_document(name: &str, view: &ClusterView) -> ClusterDocument {
+    let mut document = api_document(name, view);
+    for gone in members_without_record(view) {
+        let place = document.members.partition_point(|member| member.name < gone.name);
+        document.members.insert(place, gone);
     }
     document
 }

@@ -2,7 +2,7 @@
 
 use crate::console::Console;
 use crate::model::groups::Groups;
-use crate::output::cluster_document::{api_document, group_documents};
+use crate::output::cluster_document::{api_document, group_documents, shown_document};
 use crate::output::{Column, Format, Table, python_json};
 use hathi_config::{to_flow_yaml, to_sorted_yaml};
 use hathi_dcs::ClusterView;
@@ -10,7 +10,7 @@ use hathi_ha::survival::{Forecast, forecast};
 use hathi_model::cluster_settings::ClusterSettings;
 use hathi_model::fast_failover::check_armed;
 use hathi_model::settings::FastFailoverMode;
-use hathi_rest::cluster::{ClusterDocument, Lag, MemberDocument};
+use hathi_rest::cluster::{ClusterDocument, Lag, MemberDocument, vanished_names};
 use serde_json::Value;
 use std::collections::{BTreeMap, HashSet};
 
@@ -62,8 +62,10 @@ pub fn text(groups: &Groups, layout: Layout, extended: bool, site: Option<&str>)
         Layout::Members(format) => format,
         Layout::Topology => Format::Pretty,
     };
+    // Programs take each row for a member with a record.
+    let document_of = if layout.is_pretty() { shown_document } else { api_document };
     let documents: Vec<_> =
-        groups.views.iter().map(|(_, view)| api_document(&groups.cluster_name, view)).collect();
+        groups.views.iter().map(|(_, view)| document_of(&groups.cluster_name, view)).collect();
     let mut text = table(groups, &documents, layout, extended, site).text(format);
     if layout.is_pretty() {
         for ((group, view), document) in groups.views.iter().zip(&documents) {
@@ -85,7 +87,9 @@ fn table(
     extended: bool,
     site: Option<&str>,
 ) -> Table {
-    let members: Vec<_> = documents.iter().flat_map(|document| &document.members).collect();
+    let mut members: Vec<_> = documents.iter().flat_map(|document| &document.members).collect();
+    // Only the members with a record decide on the columns.
+    members.retain(|member| !member.role.is_empty());
     // A pretty table of one group has the group in its title.
     let with_group = groups.is_all || (groups.first().0.is_some() && !layout.is_pretty());
     // A site that all members share is in the title.
@@ -307,8 +311,10 @@ fn footer(view: &ClusterView, document: &ClusterDocument) -> String {
             Err(why) => footer.push_str(&format!(", not armed: {why}")),
             Ok(primary) => {
                 footer.push_str(", armed");
-                // The standbys watch the primary even if none of them could replace it.
-                if let Forecast::Outage(_) = forecast(view, std::slice::from_ref(&primary.name)) {
+                // The standbys watch the primary even if none of them could replace it. If a member is gone, its problem says so.
+                if vanished_names(view).is_empty()
+                    && let Forecast::Outage(_) = forecast(view, std::slice::from_ref(&primary.name))
+                {
                     footer.push_str(", but writes would stop if the primary were lost");
                 }
             }
@@ -337,8 +343,17 @@ pub fn floating_address_lines(view: &ClusterView, members: &[MemberDocument]) ->
     let is_unknown = leader.is_some_and(|it| it.agent.is_none() && it.floating_address.is_none());
     let none = if is_unknown { "no member that runs hathi" } else { "no member" };
     let mut lines = String::new();
-    for (address, names) in holders {
-        let names = if names.is_empty() { none.to_owned() } else { names.join(", ") };
+    for (address, mut names) in holders {
+        // After a switchover the record of the former leader is a cycle behind.
+        let leader = view.leader_name().map(|it| it.as_str()).filter(|it| names.contains(it));
+        names.retain(|name| Some(*name) != leader);
+        let names = match (leader, names.join(", ").as_str()) {
+            (leader, "") => leader.unwrap_or(none).to_owned(),
+            (Some(leader), others) => {
+                format!("{leader}; {others} has not reported its release yet")
+            }
+            (None, others) => others.to_owned(),
+        };
         lines.push_str(&format!("\n Floating address {address}: held by {names}"));
     }
     if !lines.is_empty() && crate::model::dynamic_settings::is_paused(view) {
@@ -491,6 +506,34 @@ mod tests {
     }
 
     #[test]
+    fn a_member_keeps_its_row_until_it_is_removed() {
+        let server = |name, is_witness| json!({"name": name, "address": "h2:2222", "is_witness": is_witness, "gone_since": 1});
+        let servers = json!({"servers": [server("p2", false), server("w", true)]});
+        let events =
+            json!([{"at": "2027-01-01T00:00:00Z", "kind": "member", "member": "P2", "what": ""}]);
+        for (record, rows) in [
+            (("store", None), &["p2 gone"][..]),
+            (("events", Some(events)), &["P2 gone"]),
+            (("store", Some(servers)), &["p2 h2 gone"]),
+            (("store", Some(json!({"removed": ["p2"]}))), &[]),
+        ] {
+            let changes = [("members/p2", None), record];
+            let mut view = crate::model::cluster_health::tests::complete_cluster(&changes);
+            let shown = |view: &ClusterView, layout| text("s", view, layout, false, None);
+            assert!(!shown(&view, Layout::Topology).contains("gone"), "only Patroni runs");
+            view.members[0].data.agent =
+                serde_json::from_value(json!({"volume": "v", "mount": "m"})).ok();
+            let pretty = shown(&view, Layout::Members(Format::Pretty));
+            let gone = pretty.lines().filter(|line| line.contains("gone"));
+            let gone =
+                gone.map(|line| Vec::from_iter(line.replace('|', "").split_whitespace()).join(" "));
+            assert_eq!(Vec::from_iter(gone), rows, "{pretty}");
+            assert_eq!(shown(&view, Layout::Topology).contains("gone"), !rows.is_empty());
+            assert!(!shown(&view, Layout::Members(Format::Json)).contains("p2"));
+        }
+    }
+
+    #[test]
     fn the_footer_tells_whether_fast_failover_is_armed() {
         // Its standbys neither stream nor have a position.
         let view = crate::model::cluster_health::tests::armed_cluster(&[]);
@@ -529,7 +572,8 @@ mod tests {
         };
         for (kinds, dead, holders) in [
             ("Hcc", None, "p1"),
-            ("HHc", None, "p1, p2"),
+            ("HHc", None, "p1; p2 has not reported its release yet"),
+            ("cHc", None, "p2"),
             ("ccc", None, "no member"),
             ("cHc", Some("p2"), "no member"),
             ("-cc", None, "no member that runs hathi"),

@@ -4,9 +4,10 @@
 use super::clock_reading::ClockReading;
 use crate::connection::{Context, MemberClient, MemberError};
 use chrono::Utc;
-use hathi_dcs::Member;
+use hathi_dcs::{Member, MemberData, MemberName};
 use hathi_model::peers::Probe;
 use hathi_model::profile::Profile;
+use hathi_rest::client::endpoint;
 use hathi_rest::status::{StatusDocument, parse_probe};
 use http::Method;
 
@@ -70,4 +71,25 @@ pub async fn fetch_diagnostics(
     member: &Member,
 ) -> Result<StatusDocument, MemberError> {
     Ok(request_status(&context.members, member, DIAGNOSTICS_PATH).await?.0)
+}
+
+/// Returns the members that the agent at this address last knew, and at least its own. `None`: it does not answer, or
+/// belongs to another cluster. An empty name stands for every cluster.
+pub async fn fetch_known_members(
+    client: &MemberClient,
+    url: &str,
+    cluster: &str,
+) -> Option<Vec<Member>> {
+    let answer =
+        client.send_to_url(Method::GET, &endpoint(url, DIAGNOSTICS_PATH)?, None).await.ok()?;
+    let status: StatusDocument = serde_json::from_slice(&answer.body).ok()?;
+    let agent =
+        status.patroni.filter(|it| cluster.is_empty() || it.scope.as_deref() == Some(cluster))?;
+    let mut members = status.diagnostics.unwrap_or_default().members;
+    members.insert(agent.name?, url.to_owned());
+    let member = |(name, url)| Member {
+        name: MemberName::new(name),
+        data: MemberData { api_url: Some(url), ..MemberData::default() },
+    };
+    Some(members.into_iter().map(member).collect())
 }

@@ -4,3 +4,5 @@ pub mod clock_reading;
 pub mod cluster_report;
 pub mod member_status;
 pub mod reported_problem;
+pub mod roll_call;
+pub mod writes;

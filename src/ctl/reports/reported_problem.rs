@@ -6,6 +6,7 @@ use hathi_dcs::ClusterView;
 use hathi_model::advice::NO_COMMIT_PASSES;
 use hathi_model::problem::ProblemKind;
 use hathi_rest::status::{ProblemDocument, StatusDocument};
+use hathi_rest::survival::SurvivalDocument;
 use std::time::Duration;
 
 /// Time for which a command that shows the cluster waits for the problems of a member.
@@ -18,12 +19,14 @@ pub const LONG_TIMEOUT: Duration = Duration::from_secs(5);
 pub struct ReportedProblems {
     /// Three lines for each problem: what it is, its effect, and what to do.
     pub known: Vec<String>,
-    /// A line for each member that does not answer.
+    /// A line for each of the `silent` members.
     pub unknown: Vec<String>,
     /// A line for each thing that a rewind or a new copy has kept. That is no problem.
     pub kept_data: Vec<String>,
     /// A known problem of the whole cluster names the members that are gone.
     pub names_gone_members: bool,
+    /// The effect of that problem tells that the cluster survives no further failure.
+    pub tells_risk: bool,
     /// The members that do not answer, and that the records do not show as gone.
     pub silent: Vec<String>,
     /// A problem of the leader, which its record may not show yet, stops all writes.
@@ -45,10 +48,12 @@ fn own_status<'a>(
 }
 
 /// Returns the lines of one of `all` problems of a member. `None`: another one explains it, and names it as an effect.
+/// `risk` replaces the usual effect.
 fn describe_problem(
     subject: &str,
     problem: &ProblemDocument,
     all: &[ProblemDocument],
+    risk: Option<&str>,
 ) -> Option<String> {
     let mut lines = vec![format!("{subject} has a problem ({}): {}", problem.kind, problem.what)];
     if let Some(kind) = ProblemKind::parse(&problem.kind) {
@@ -63,10 +68,16 @@ fn describe_problem(
         } else {
             format!(" (also reported as {})", explained.join(", "))
         };
-        lines.push(format!("Effect: {}{also}", kind.effect()));
+        lines.push(format!("Effect: {}{also}", risk.unwrap_or(kind.effect())));
     }
     lines.push(format!("Fix: {}", problem.advice));
     Some(Vec::from_iter(lines.iter().map(|line| line.replace(char::is_control, " "))).join("\n   "))
+}
+
+/// Returns the sentence about a cluster that accepts writes, and survives no failure.
+pub fn next_failure(view: &ClusterView) -> Option<String> {
+    let survival = SurvivalDocument::of(view);
+    (survival.is_at_risk && !survival.lost.is_empty()).then_some(survival.summary)
 }
 
 /// Makes the lines. The records in the DCS do not have the problems, because a DCS that refuses writes is one of them.
@@ -79,10 +90,11 @@ pub fn describe(report: &ClusterReport<'_>) -> ReportedProblems {
         let name = member.name.as_str();
         let status = match own_status(view, member) {
             Ok(status) => status,
+            Err(_) if view.is_gone(&member.name) => continue,
             Err(why) => {
                 let line = format!("{name} does not answer, so its problems are unknown: {why}");
                 reported.unknown.push(line.replace(char::is_control, " "));
-                reported.silent.extend((!view.is_gone(&member.name)).then(|| name.to_owned()));
+                reported.silent.push(name.to_owned());
                 continue;
             }
         };
@@ -95,11 +107,19 @@ pub fn describe(report: &ClusterReport<'_>) -> ReportedProblems {
             let is_of_cluster = ProblemKind::is_of_cluster(&it.kind);
             if !is_of_cluster || kinds.insert(it.kind.clone()) {
                 let subject = if is_of_cluster { "the cluster" } else { name };
-                reported.known.extend(describe_problem(subject, it, &status.problems));
+                let is_absence = is_of_cluster && it.kind != ProblemKind::Backup.as_str();
+                let risk = is_absence.then(|| next_failure(view)).flatten();
+                reported.names_gone_members |= is_absence;
+                reported.tells_risk |= risk.is_some();
+                reported.known.extend(describe_problem(
+                    subject,
+                    it,
+                    &status.problems,
+                    risk.as_deref(),
+                ));
             }
         }
     }
-    reported.names_gone_members = kinds.iter().any(|kind| kind != ProblemKind::Backup.as_str());
     reported
 }
 

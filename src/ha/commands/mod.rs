@@ -28,11 +28,11 @@ fn give_up_restart(cycle: &mut Cycle<'_>, why: &str) {
 
 /// Refuses a command, and a restart that waits, during a DCS outage, because their conditions cannot be checked.
 pub fn refuse_without_dcs(cycle: &mut Cycle<'_>) -> Option<CommandReply> {
-    give_up_restart(cycle, "the DCS does not answer");
+    give_up_restart(cycle, "the store does not answer");
     cycle.loop_state.command.take()?;
     match cycle.loop_state.task {
         Some(task) => reply_now(503, format!("{} already in progress", task.name)),
-        None => reply_now(503, "the DCS does not answer"),
+        None => reply_now(503, "the store does not answer"),
     }
 }
 

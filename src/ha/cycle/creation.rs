@@ -63,7 +63,7 @@ fn judge(
 ) -> Result<(), String> {
     // No permit overrules this: that member can bring the cluster back.
     if let Some(member) = member_with_data(view, me) {
-        return Err(format!("the DCS does not know the cluster, but {member} has its data"));
+        return Err(format!("the store does not know the cluster, but {member} has its data"));
     }
     let why = match (has_seen_data || marks.has_seen_data, marks.needs_permit) {
         _ if marks.has_permit || is_removed(view) => return Ok(()),
@@ -72,7 +72,7 @@ fn judge(
         (false, true) => "this is not the first start",
     };
     Err(format!(
-        "the data directory is empty and the DCS does not know the cluster, but {why}; for a new, empty database run: touch {}",
+        "the data directory is empty and the store does not know the cluster, but {why}; for a new, empty database run: touch {}",
         marks.permit_file
     ))
 }

@@ -41,14 +41,14 @@ pub async fn extend_lease_during_task(cycle: &mut Cycle<'_>) {
 /// Decides when the DCS does not answer, or did not confirm the lock in time.
 pub async fn on_dcs_unreachable(cycle: &mut Cycle<'_>) -> Decision {
     if cycle.settings.pause {
-        cycle.add_reason(Rule::OutageInPause, "in a pause a DCS outage changes nothing");
+        cycle.add_reason(Rule::OutageInPause, "in a pause a store outage changes nothing");
         return Decision::line("DCS is not accessible");
     }
     if !cycle.pg.alive {
         return Decision::line("DCS is not accessible");
     }
     if !cycle.pg.may_become_primary() {
-        cycle.add_reason(Rule::StandbyAwaitsDcs, "a standby waits for the DCS");
+        cycle.add_reason(Rule::StandbyAwaitsDcs, "a standby waits for the store");
         // It is armed if a promotion was postponed, and the next attempt arms it again.
         if fencing::cannot_write(&cycle.pg.server) {
             cycle.ports.watchdog.disable();
@@ -95,7 +95,7 @@ pub async fn on_dcs_unreachable(cycle: &mut Cycle<'_>) -> Decision {
                 .again_at(at)
         }
         Some(_) | None => {
-            cycle.add_reason(Rule::LeaseEnds, "the lease ends and the DCS does not answer");
+            cycle.add_reason(Rule::LeaseEnds, "the lease ends and the store does not answer");
             let line = "demoting self because DCS is not accessible and I was a leader";
             Decision::demote(line, DemotionCause::LeaseEnds { until })
         }

@@ -114,7 +114,7 @@ async fn decide_in(
     Some(match (situation, is_paused) {
         (NameTaken, _) => name::stand_by(cycle).await?,
         (ViewChanged, _) => {
-            Decision::line("looking again: the DCS has changed").again_at(cycle.now())
+            Decision::line("looking again: the store has changed").again_at(cycle.now())
         }
         (OutdatedDcs, _) => outdated_dcs::decide(cycle).await?,
         (Paused, _) => {

@@ -120,16 +120,16 @@ fn warn_of_slow_stop(cycle: &mut Cycle<'_>) {
         Rule::SlowStop,
         format!(
             "a fast stop took {stop_ms} ms here, and the lease leaves {available_ms} ms for it: a demotion \
-             in a DCS outage would end in an immediate stop; a ttl of {sufficient_ttl} s would do"
+             in a store outage would end in an immediate stop; a ttl of {sufficient_ttl} s would do"
         ),
     );
 }
 
 /// Ends the cycle early because the DCS is slow and the lease runs down. The next cycle deals with that.
 fn end_cycle_early(cycle: &mut Cycle<'_>) -> Decision {
-    cycle.add_reason(Rule::LeaseDeadline, "the lease is running out while the DCS is slow");
+    cycle.add_reason(Rule::LeaseDeadline, "the lease is running out while the store is slow");
     let at = cycle.now();
-    Decision::line(format!("I am ({}), the leader, and the DCS is slow", cycle.my_name()))
+    Decision::line(format!("I am ({}), the leader, and the store is slow", cycle.my_name()))
         .again_at(at)
 }
 
@@ -279,7 +279,7 @@ fn on_watchdog_failure(cycle: &mut Cycle<'_>, why: &str) -> Decision {
 async fn promote(cycle: &mut Cycle<'_>) -> Decision {
     if !cycle.ports.promises.suspend_promises(cycle.now()) {
         // The lock may be the late result of an election from before the promise.
-        cycle.add_reason(Rule::Promised, "I promised a primary without the DCS not to lead");
+        cycle.add_reason(Rule::Promised, "I promised a primary without the store not to lead");
         let line = "released leader key: another member goes on as the leader";
         return Decision::release(line, ReleaseCause::Promised);
     }

@@ -234,7 +234,7 @@ async fn run_without_dcs(
         observed_at,
     };
     let reply = commands::refuse_without_dcs(&mut cycle);
-    cycle.add_reason(Rule::DcsUnreadable, format!("the DCS could not be read: {error}"));
+    cycle.add_reason(Rule::DcsUnreadable, format!("the store could not be read: {error}"));
     if !cycle.settings.pause {
         dcs_outage::extend_lease_during_task(&mut cycle).await;
     }

@@ -150,7 +150,7 @@ fn judge_records(cycle: &mut Cycle<'_>, note: &mut RecordsNote) {
     let reporter = view.members.iter().find(|it| it.name != me && it.data.outdated_records);
     let hearsay = reporter
         .filter(|_| may_race)
-        .map(|it| format!("{} has seen newer records in the DCS", it.name));
+        .map(|it| format!("{} has seen newer records in the store", it.name));
     let why =
         own.or(hearsay).filter(|_| !is_rewritten && !is_mutated(Mutation::BelievesOldRecords));
     let is_current = cycle.pg.wal_end().is_none_or(|end| Some(end.timeline) >= note.timeline);
@@ -215,7 +215,10 @@ async fn reclaim_lock(cycle: &mut Cycle<'_>) -> Option<Decision> {
         return None;
     }
     if let Some(why) = promotion_checks::check_running_server(cycle).await {
-        cycle.add_reason(Rule::LockReclaimed, format!("the records of the DCS are old, but {why}"));
+        cycle.add_reason(
+            Rule::LockReclaimed,
+            format!("the records of the store are old, but {why}"),
+        );
         let line = format!("demoting self: {why}");
         return Some(Decision::demote(line, DemotionCause::NoLock));
     }
@@ -335,7 +338,8 @@ pub fn keep_diverged_data(cycle: &mut Cycle<'_>, divergence: Divergence, leader:
     {
         return;
     }
-    let why =
-        format!("I have WAL that {leader} lacks, and the DCS has shown that WAL as the cluster's");
+    let why = format!(
+        "I have WAL that {leader} lacks, and the store has shown that WAL as the cluster's"
+    );
     cycle.loop_state.gate.keep(DivergedData { leader: leader.clone(), why, is_kept: true });
 }

@@ -160,7 +160,7 @@ pub async fn on_server_down(cycle: &mut Cycle<'_>) -> Decision {
     };
     if led_by_another && (cycle.loop_state.pause.owes_restart || is_mutated(Mutation::PauseStarts))
     {
-        let why = "a requested failover stopped it; it comes back as a replica";
+        let why = "a requested failover stopped it; it comes back as a standby";
         cycle.add_reason(Rule::DownInPause, why);
         return recovery::start_as_standby(cycle).await;
     }

@@ -218,7 +218,7 @@ fn wal_loss_in_dcs(view: &ClusterView, me: &MemberName, end: WalEnd) -> Option<S
     let dcs_lsn = if wrote_status { view.status.optime } else { row?.switch_lsn };
     (dcs_lsn > end.max_sent_lsn).then(|| {
         format!(
-            "the DCS knows my timeline {} up to {dcs_lsn}, and my WAL ends at {}",
+            "the store knows my timeline {} up to {dcs_lsn}, and my WAL ends at {}",
             end.timeline, end.lsn
         )
     })

@@ -54,7 +54,7 @@ pub async fn release_unread_lock(cycle: &mut Cycle<'_>) -> Decision {
     // If this fails, the lock expires: the lease is given up already.
     let _ = cycle.lease.release(cycle.ports, None, by).await;
     cycle.lock = Lock::Unseen { until: None };
-    Decision::line("released leader key: the DCS cannot be read now").again_at(cycle.now())
+    Decision::line("released leader key: the store cannot be read now").again_at(cycle.now())
 }
 
 /// Decides for a winner whose standby does not answer. That is a promotion without progress like any other.

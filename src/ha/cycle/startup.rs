@@ -197,7 +197,7 @@ fn copy_without_leader(cycle: &mut Cycle<'_>) -> Option<Decision> {
     if !cycle.settings.copies_without_leader {
         return None;
     }
-    let why = "empty data directory, no leader, a replica method that needs no leader";
+    let why = "empty data directory, no leader, a copy method that needs no leader";
     cycle.add_reason(Rule::Bootstrap, why);
     Some(Decision::task("trying to bootstrap without leader", Task::CloneWithoutLeader))
 }

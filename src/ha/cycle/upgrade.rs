@@ -39,7 +39,7 @@ pub fn find_work(cycle: &mut Cycle<'_>) -> Option<UpgradeWork> {
     let work = next_work(&cycle.view, &facts).map(|work| match work {
         UpgradeWork::Undo(id) if facts.idle_ms < LOST_RECORD_MS && is_lost(&cycle.view, &id) => {
             UpgradeWork::Wait(
-                "waiting for the record of the upgrade, which the DCS has lost".into(),
+                "waiting for the record of the upgrade, which the store has lost".into(),
             )
         }
         work => work,

@@ -262,7 +262,7 @@ mod tests {
             ("the other voter may not lead", 1, "b", vec![("c", tagged)], voters),
             ("the leader has stopped", 1, "x", vec![("a", stopped(100))], leader),
             ("the leader had more", 1, "b", vec![("a", stopped(101))], None),
-            ("the DCS knows more than the leader", 0, "x", vec![("a", stopped(49))], None),
+            ("the store knows more than the leader", 0, "x", vec![("a", stopped(49))], None),
             ("a voter has more than it", 1, "x", vec![("a", stopped(90)), ("b", runs(101))], None),
             ("the leader itself", 1, "a", vec![], leader),
             ("the leader, behind a voter", 1, "a", vec![("b", runs(101))], None),

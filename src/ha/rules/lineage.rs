@@ -246,10 +246,10 @@ mod tests {
                 true,
             ),
             ("before the reservation", view(RESERVED, "", ""), 1, 3, &[(1, 400)], false),
-            ("reserved in an old DCS", view(RESERVED, "", ""), 2, 3, &[(1, 400), (2, 800)], true),
+            ("reserved in an old store", view(RESERVED, "", ""), 2, 3, &[(1, 400), (2, 800)], true),
             ("a cluster from existing data", view("", "", ""), 0, 7, &[(1, 400)], true),
-            ("an empty DCS and a note", view("", "", ""), 1, 2, &[(1, 400)], false),
-            ("an empty DCS and a member", view("", "", reporter), 0, 3, &[(1, 4), (2, 5)], false),
+            ("an empty store and a note", view("", "", ""), 1, 2, &[(1, 400)], false),
+            ("an empty store and a member", view("", "", reporter), 0, 3, &[(1, 4), (2, 5)], false),
             ("that member's timeline", view(LED, "", reporter), 0, 2, &[(1, 400)], true),
         ] {
             let (led, timeline) = (Timeline::from_wire(led), Timeline(timeline));

@@ -43,11 +43,11 @@ fn has_later_promotion(note: &RecordsNote, view: &ClusterView) -> bool {
 pub fn detect(note: &RecordsNote, view: &ClusterView, was_outdated: bool) -> Option<String> {
     let (history, optime) = (history_timeline(view), view.status.optime);
     if is_empty(view) && note.optime > Lsn(0) {
-        return Some("the DCS has lost the records of the leader".to_owned());
+        return Some("the store has lost the records of the leader".to_owned());
     }
     if Some(history) < note.history && !has_later_promotion(note, view) {
         return Some(format!(
-            "the DCS knows the cluster only up to timeline {history}, and it has reached timeline {}",
+            "the store knows the cluster only up to timeline {history}, and it has reached timeline {}",
             Timeline::to_wire(note.timeline)
         ));
     }
@@ -57,7 +57,7 @@ pub fn detect(note: &RecordsNote, view: &ClusterView, was_outdated: bool) -> Opt
         && ClusterSettings::stored(view).synchronous.mode != SynchronousMode::Off
         && !is_mutated(Mutation::MissesVanishedSync)
     {
-        return Some(format!("the DCS has lost /sync, which was {}", noted.to_wire()));
+        return Some(format!("the store has lost /sync, which was {}", noted.to_wire()));
     }
     let (noted, noted_version) = note.sync.as_ref().filter(|_| Some(history) == note.history)?;
     let is_older = match sync_record(view) {
@@ -69,7 +69,7 @@ pub fn detect(note: &RecordsNote, view: &ClusterView, was_outdated: bool) -> Opt
             optime < note.optime && (was_outdated || view.leader_name() == noted.leader.as_ref())
         }
     };
-    is_older.then(|| format!("the DCS has a /sync from before {}", noted.to_wire()))
+    is_older.then(|| format!("the store has a /sync from before {}", noted.to_wire()))
 }
 
 /// True if a leader was elected that the noted `/sync` would have prevented: it has left the cluster's history before the

@@ -321,7 +321,7 @@ pub async fn submit(
     let view = match ports.dcs.load(Freshness::Latest, by).await {
         Ok(view) => view,
         Err(error) => {
-            return Err(OperatorReply::new(503, format!("the DCS does not answer: {error}")));
+            return Err(OperatorReply::new(503, format!("the store does not answer: {error}")));
         }
     };
     let paused = ClusterSettings::stored(&view).pause;

@@ -92,7 +92,7 @@ async fn register_cluster(context: &TaskContext) -> TaskOutcome {
         // so it stops, and the next cycles elect it as any former primary.
         Err(error) => {
             stop_bootstrapped_server(context).await;
-            TaskOutcome::Failed(format!("the new cluster is not registered in the DCS: {error}"))
+            TaskOutcome::Failed(format!("the new cluster is not registered in the store: {error}"))
         }
     }
 }

@@ -98,7 +98,7 @@ fn a_restart_at_once() {
         Scenario::leader().set(|script| script.load = Err(crate::tests::harness::unreachable()));
     let (came, answer) = { silent }.asked(Some(&restart()));
     assert!(came.task.is_none());
-    assert_eq!(answer, said(503, "the DCS does not answer"));
+    assert_eq!(answer, said(503, "the store does not answer"));
     let dead = Scenario::replica().set(|script| down(&mut script.pg));
     let (_, answer) = { dead }.asked(Some(&restart()));
     assert!(

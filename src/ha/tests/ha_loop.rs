@@ -35,7 +35,7 @@ fn a_cycle_ends_when_its_time_is_up() {
     ] {
         let mut scene = slow(call, ms);
         let came = scene.cycle();
-        let up = came.line == "I am (a), the leader, and the DCS is slow";
+        let up = came.line == "I am (a), the leader, and the store is slow";
         assert_eq!(!up, goes_on, "{what} takes {ms}: {came:?}");
         assert_eq!(came.did(WatchdogOn), goes_on, "{what} takes {ms}: {came:?}");
         assert_eq!(came.did(like!(WriteHistory(_))), goes_on, "{what} takes {ms}: {came:?}");

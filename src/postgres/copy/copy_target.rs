@@ -15,7 +15,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-pub const OPERATION: &str = "creating a replica";
+pub const OPERATION: &str = "creating a standby";
 const MARKING: &str = "preparing the data directory for a copy";
 const OWN_FILES: &str = "putting the node's own files back";
 /// Interval at which the mark is checked while a method runs.

@@ -46,7 +46,7 @@ async fn a_backup_outlasts_a_failure_and_its_runner() {
         cluster.change_file(i, |file| file["backup"] = section);
     };
     configure(&cluster, standby);
-    shows(&cluster, leader, "doctor", "ok: backup: the last good backup began").await;
+    shows(&cluster, leader, "doctor --all", "ok: backup: the last good backup began").await;
     configure(&cluster, leader);
 
     std::fs::write(dir.join("fails"), "").unwrap();
@@ -78,6 +78,6 @@ async fn a_backup_outlasts_a_failure_and_its_runner() {
     shows(&cluster, leader, "backup --list", "failed: its agent was stopped").await;
     let fifth = || async { runs().get(4).copied().ok_or_else(|| format!("{:?}", runs())) };
     cluster.wait("the next attempt", fifth).await;
-    shows(&cluster, leader, "doctor", "ok: backup: the last good backup began").await;
+    shows(&cluster, leader, "doctor --all", "ok: backup: the last good backup began").await;
     assert_eq!(members(), [standby, standby, leader, standby, leader]);
 }

@@ -103,7 +103,7 @@ async fn kubernetes_cannot_be_found() {
     let log = cluster.nodes[0].log();
     let waits = || {
         let text = std::fs::read_to_string(&log).unwrap_or_default();
-        let lines = text.lines().filter(|line| line.contains("waiting for the DCS (kubernetes)"));
+        let lines = text.lines().filter(|line| line.contains("waiting for the store (kubernetes)"));
         lines.map(str::to_owned).collect::<Vec<_>>()
     };
     cluster

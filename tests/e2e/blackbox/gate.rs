@@ -172,7 +172,7 @@ async fn a_lone_primary_from_a_snapshot_leads_only_by_order() {
     snapshot.restore();
     cluster.start_agent(0);
     cluster.logged(0, "not starting PostgreSQL: ").await;
-    reports(&cluster, 0, "ineligible", "the DCS knows my timeline 1 up to").await;
+    reports(&cluster, 0, "ineligible", "the store knows my timeline 1 up to").await;
     let state = (key(&cluster, "leader"), cluster.nodes[0].postmaster());
     assert_eq!(state, (None, None), "{}", cluster.report());
     overrule(&cluster, 0).await;

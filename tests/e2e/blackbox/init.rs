@@ -180,7 +180,7 @@ async fn three_commands_make_a_cluster() {
     }
     // On a busy machine a server may answer too late, and the command then says that it has skipped that check.
     let read_all_certificates = || async {
-        let said = run(1, "sh -c 'hathi ctl -c hathi-orders.yml doctor; true'").unwrap();
+        let said = run(1, "sh -c 'hathi ctl -c hathi-orders.yml doctor --all; true'").unwrap();
         let is_late =
             |line: &str| line.starts_with("skipped: node-") && line.ends_with("timed out");
         if said.lines().any(is_late) { Err(said) } else { Ok(said) }
@@ -294,7 +294,7 @@ async fn nodes_come_and_go_under_a_writer() {
         joined.contains("777") && !joined.contains("clonefrom") && joined.contains(secret),
         "{joined}"
     );
-    nodes.shows(&format!("{CTL} health"), "4 replicas stream").await;
+    nodes.shows(&format!("{CTL} health"), "4 standbys stream").await;
     nodes.shows(&format!("{CTL} dcs status"), "5 of 5 voters answer").await;
     nodes.machines.run(4, &format!("{CTL} dcs status"), "").unwrap();
     let hba = nodes.shows("cat hathi-orders/pg_hba.conf", "127.0.0.5/32").await;

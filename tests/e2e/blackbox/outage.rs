@@ -117,7 +117,7 @@ pub async fn dcs_down_at_start(store: Store) {
     let waits = || {
         let text = std::fs::read_to_string(&log).unwrap_or_default();
         let new = text.get(before..).unwrap_or_default();
-        let lines = new.lines().filter(|line| line.contains("waiting for the DCS"));
+        let lines = new.lines().filter(|line| line.contains("waiting for the store"));
         lines.map(str::to_owned).collect::<Vec<_>>()
     };
     cluster

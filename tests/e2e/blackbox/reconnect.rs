@@ -45,7 +45,7 @@ async fn the_steps_of_a_switchover_are_logged() {
     cluster.switch_over(old, order).await;
     for (node, step) in [
         (old, "the signal to stop is sent"),
-        (new, "DCS: acquire leader took "),
+        (new, "store: acquire leader took "),
         (new, "promote took "),
         (other, "history of the leader took "),
         (other, "follow took "),

@@ -256,6 +256,8 @@ fn a_lost_dcs() {
         cluster.kill_store();
         shows(&cluster, 0, "SELECT pg_is_in_recovery()", "t").await;
         book.observe(&cluster, 0, "See what the members know", "dcs_last_seen").await;
+        book.observe(&cluster, 0, "See what the members know", "node2 (standby), node3 (standby).")
+            .await;
         cluster.restart_store().await;
         book.run(&mut cluster, 0, "Bring the store back").await;
         let leader = whole(&cluster).await;
@@ -294,8 +296,15 @@ fn a_lost_majority() {
         cluster.kill_node(1);
         cluster.kill_node(0);
         network.heal_all();
-        let (_, said) = cluster.run_ctl(2, "list --time-limit 3").await;
-        assert!(said.contains("hathi ctl dcs recover"), "{said}");
+        // The time limit is beyond that of this test.
+        for (command, expected) in [("list", 1), ("health", 3)] {
+            let (code, said) = cluster.run_ctl(2, &format!("{command} --time-limit 3600")).await;
+            assert!(code == expected && said.contains("hathi ctl dcs recover"), "{said}");
+            assert!(
+                said.contains("Answering: node3 (standby). No answer: node1, node2."),
+                "{said}"
+            );
+        }
         book.observe(&cluster, 2, "See who is left", "1 of 3 voters answer").await;
         let (code, said) = cluster.run_ctl(2, "dcs recover").await;
         assert!(

@@ -72,7 +72,7 @@ async fn a_cluster_outlives_its_site() {
     assert_eq!((code, cluster.healthy().await), (0, next), "{output}");
 
     let heir = synchronous_in(&cluster, next, "east").await;
-    ctl_says(&cluster, 0, "doctor", "ok: site west: without it").await;
+    ctl_says(&cluster, 0, "doctor --all", "ok: site west: without it").await;
     ctl_says(&cluster, 0, "explain --if-lost west", &cluster.nodes[heir].name).await;
     cluster.kill_node(2);
     cluster.kill_node(3);

@@ -100,7 +100,7 @@ async fn a_cluster_moves_to_etcd_and_back() {
     interrupt_at(&cluster, 0, &given_up, "The cluster is paused").await;
     succeeds(&cluster, 0, "resume --wait").await;
     let (code, said) = cluster.run_ctl(0, &given_up).await;
-    assert!(code == 1 && said.contains("was resumed in the old DCS"), "{said}");
+    assert!(code == 1 && said.contains("was resumed in the old store"), "{said}");
 
     let order = [(leader + 1) % 3, (leader + 2) % 3, leader];
     move_to(
@@ -113,7 +113,7 @@ async fn a_cluster_moves_to_etcd_and_back() {
     assert!(succeeds(&cluster, 1, "dcs status").await.contains("etcd3"));
     let (code, said) =
         cluster.run_ctl(0, &format!("dcs move --force --to etcd3://{}", etcd.hosts())).await;
-    assert!(code == 1 && said.contains("runs in that DCS already"), "{said}");
+    assert!(code == 1 && said.contains("runs in that store already"), "{said}");
 
     let members: Vec<_> =
         ports::free_ports(3).iter().map(|port| format!("127.0.0.1:{port}")).collect();
@@ -240,7 +240,7 @@ async fn a_node_moves_dies_and_is_removed() {
         super::problems::shows(&cluster, i, &slots, "0").await;
     }
     // Both of the two voters are needed.
-    says(&cluster, leader, "health", 1, "The cluster survives no failure").await;
+    says(&cluster, leader, "health", 1, "cluster survives no failure").await;
 
     for _again in 0..2 {
         cluster.start_agent(lost);

@@ -86,9 +86,9 @@ async fn all_ways_lead_to_the_same_cluster() {
             (format!("pause {name} --wait"), "Success: cluster management is paused"),
             (format!("resume {name} --wait"), "Success: cluster management is resumed"),
             (format!("restart {name} -r replica --any --force"), "Success: restart on member "),
-            (format!("wait all-streaming {name}"), "all replicas stream"),
+            (format!("wait all-streaming {name}"), "all standbys stream"),
             (format!("switchover {name} --force"), "Successfully switched over to "),
-            (format!("wait all-streaming {name}"), "all replicas stream"),
+            (format!("wait all-streaming {name}"), "all standbys stream"),
             (format!("health {name}"), "is healthy"),
         ] {
             let output = call(&cluster, way, &line).await;

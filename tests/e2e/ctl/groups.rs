@@ -84,7 +84,7 @@ async fn worst_group_counts(cluster: &Cluster, variables: &[(&str, &str)]) {
     assert_eq!((output.code, &document["health"]), (2, &json!("no_leader")), "{output:?}");
     assert_eq!(document["groups"][1]["group"], 1, "{output:?}");
     assert_eq!(document["groups"][1]["health"], "no_leader", "{output:?}");
-    let output = call(cluster, variables, "doctor").await;
+    let output = call(cluster, variables, "doctor --all").await;
     assert_eq!(output.code, 2, "{output:?}");
     for text in [": group 0: ", "error: group 1: ", "hathi ctl --group 1 explain"] {
         assert!(output.stdout.contains(text), "{text}: {output:?}");

@@ -144,7 +144,7 @@ async fn top_shows_a_cluster_and_takes_requests() {
     let cluster = records::without_agents().await;
     let members = ScriptedMembers::start(&cluster, "demo").await;
     let terminal = Terminal::start(&cluster, "top demo", &[]).await;
-    let screen = terminal.shows(&["a leads, 2 replicas stream", "+ c", "q quit"]).await;
+    let screen = terminal.shows(&["a leads, 2 standbys stream", "+ c", "q quit"]).await;
     assert!(screen.lines().all(|line| line.trim_end().chars().count() <= 80), "{screen}");
     // A change is drawn as soon as the DCS tells of it.
     records::write(&cluster, "demo/leader", &json!("b")).await;

@@ -43,7 +43,7 @@ fn raft_section<'a>(context: &'a Context<'_>) -> Result<&'a RaftSection, CtlErro
     match &context.config.dcs {
         Some(DcsSection::Raft(raft)) => Ok(raft),
         _ => Err(CtlError::refused(
-            "this command is for the embedded store; another DCS has its own tools",
+            "this command is for the embedded store; another store has its own tools",
         )),
     }
 }

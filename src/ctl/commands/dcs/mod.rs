@@ -14,7 +14,7 @@ use crate::outcome::{CtlError, Outcome};
 /// The commands below `dcs`.
 #[derive(Clone, Debug, clap::Subcommand)]
 pub enum DcsCommand {
-    /// Show the servers of the DCS, and how many of them may still fail
+    /// Show the servers of the store, and how many of them may still fail
     Status(status::StatusArguments),
     /// Print a token with which `hathi init --join` adds a node, or withdraw all tokens
     Token(token::TokenArguments),
@@ -26,7 +26,7 @@ pub enum DcsCommand {
     Save(snapshot::SaveArguments),
     /// Put the dynamic configuration and the history of such a file back
     Restore(snapshot::RestoreArguments),
-    /// Move the running cluster to another DCS
+    /// Move the running cluster to another store
     Move(relocate::MoveArguments),
 }
 
@@ -35,7 +35,7 @@ impl DcsCommand {
     pub async fn run(&self, context: &Context<'_>) -> Result<Outcome, CtlError> {
         if context.api_url.is_some() {
             return Err(CtlError::refused(
-                "the REST API does not reach the DCS itself: name it with -c or -d, in place of --api-url",
+                "the REST API does not reach the store itself: name it with -c or -d, in place of --api-url",
             ));
         }
         let Some(name) = &context.config.scope else {

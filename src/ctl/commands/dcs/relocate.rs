@@ -27,7 +27,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// `dcs move`
 #[derive(Clone, Debug, clap::Args)]
 pub struct MoveArguments {
-    /// The new DCS: a URL such as etcd3://host:2379, or a file with its section
+    /// The new store: a URL such as etcd3://host:2379, or a file with its section
     #[arg(long, value_name = "URL|FILE")]
     pub to: String,
     /// File for the progress, with which the command goes on after an interruption [default: hathi-CLUSTER.move; for root in the home directory of the configuration's owner]
@@ -92,7 +92,7 @@ pub async fn run(
     };
     if progress.target != target_name {
         return Err(CtlError::refused(format!(
-            "{}: a move to {} is under way; name that DCS, or delete the file",
+            "{}: a move to {} is under way; name that store, or delete the file",
             file.display(),
             progress.target
         )));
@@ -107,7 +107,7 @@ pub async fn run(
         match is_resumed(source).await {
             Some(true) if is_resumed(&target).await != Some(true) => {
                 return Err(CtlError::refused(format!(
-                    "{}: the cluster was resumed in the old DCS after this move began; put all nodes back there, delete \
+                    "{}: the cluster was resumed in the old store after this move began; put all nodes back there, delete \
                      the file, and begin again",
                     file.display()
                 )));
@@ -115,7 +115,7 @@ pub async fn run(
             Some(_) => {}
             // No refusal: an embedded store loses its majority during every move.
             None => console.print_notice(
-                "The old DCS does not answer, so it is not checked that the cluster is still paused there.",
+                "The old store does not answer, so it is not checked that the cluster is still paused there.",
             ),
         }
     }
@@ -186,7 +186,7 @@ fn read_target(to: &str, old_namespace: &str) -> Result<(DcsSection, String), Ct
     let CtlConfig { dcs, given_namespace, .. } =
         loaded.map_err(|why| CtlError::refused(format!("--to: {why}")))?;
     let section =
-        dcs.ok_or_else(|| CtlError::refused(format!("--to: {to} has no section of a DCS")))?;
+        dcs.ok_or_else(|| CtlError::refused(format!("--to: {to} has no section of a store")))?;
     Ok((section, given_namespace.unwrap_or_else(|| old_namespace.to_owned())))
 }
 
@@ -221,7 +221,7 @@ async fn check_target(
     snapshot.check_fits(target, &view)?;
     match view.members.first() {
         Some(member) => {
-            Err(CtlError::refused(format!("--to: {} runs in that DCS already", member.name)))
+            Err(CtlError::refused(format!("--to: {} runs in that store already", member.name)))
         }
         None => Ok(()),
     }

@@ -53,7 +53,7 @@ impl Snapshot {
     pub fn of(cluster: &Cluster, view: &ClusterView) -> Result<Self, CtlError> {
         let Some((_, config)) = view.system_id().zip(view.config.as_ref()) else {
             return Err(CtlError::refused(format!(
-                "the DCS has no initialized cluster {}",
+                "the store has no initialized cluster {}",
                 cluster.name
             )));
         };

@@ -81,7 +81,11 @@ pub(super) fn table(cluster: &Cluster, servers: &[ServerStatus], tells_voters: b
         ]
     };
     Table {
-        title: Some(format!(" DCS of {}: {} ", cluster.name, cluster.dcs.kind())),
+        title: Some(format!(
+            " Store of {}: {} ",
+            cluster.name,
+            cluster.dcs.kind().replace("raft", "embedded")
+        )),
         columns: vec![
             Column::left("Server"),
             Column::left("Address"),

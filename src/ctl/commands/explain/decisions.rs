@@ -98,7 +98,7 @@ fn explain_lock(
         }
         (LockState::Unconfirmed, _) => {
             let why =
-                "is the leader until its lease ends: the DCS does not confirm the leader lock";
+                "is the leader until its lease ends: the store does not confirm the leader lock";
             (true, "lease_deadline", why.to_owned())
         }
         (LockState::Unseen, _) | (LockState::Other, None) => {
@@ -106,7 +106,7 @@ fn explain_lock(
                 None,
                 reason(
                     "standby_awaits_dcs",
-                    "does not know who the leader is: the DCS does not say",
+                    "does not know who the leader is: the store does not say",
                 ),
             );
         }

@@ -6,6 +6,7 @@ use hathi_config::size_text;
 use hathi_dcs::timestamp::{self, ParsedTimestamp};
 use hathi_dcs::{ClusterView, History, Lsn, MemberName, State};
 use hathi_ha::survival::can_take_over;
+use hathi_model::problem::ProblemKind;
 use hathi_rest::decision::DecisionReason;
 
 /// Explains the present state.
@@ -24,6 +25,26 @@ pub fn explain(view: &ClusterView, name: &MemberName) -> Explanation {
     let is_leader = Some(is_leader);
     let name = name.clone();
     Explanation { name, is_leader, source: Source::Dcs, reasons, notes, decision: None }
+}
+
+/// Explains a member that has lost its record.
+pub fn explain_gone(
+    view: &ClusterView,
+    name: &MemberName,
+    at: Option<DateTime<Utc>>,
+) -> Explanation {
+    if let Some(at) = at {
+        return explain_past(view, name, at);
+    }
+    let since = view.store.as_ref().and_then(|store| store.server(name.as_str())?.gone_since);
+    let since = since.map(|at| format!(" since {}", timestamp::utc(at))).unwrap_or_default();
+    let why = format!("is gone{since}: its agent does not run, or cannot reach the store");
+    let advice = ProblemKind::MemberGone.advice_for(&[name.as_str()]);
+    Explanation {
+        reasons: vec![reason("gone", why)],
+        notes: vec![advice.to_string()],
+        ..explain(view, name)
+    }
 }
 
 /// Explains a moment in the past by the promotions in the history.

@@ -43,7 +43,7 @@ impl Operation {
             }
             Self::Restart(member) => format!("Restart PostgreSQL on {member}?"),
             Self::Pause => {
-                "Pause the cluster? No replica takes over until it is resumed.".to_owned()
+                "Pause the cluster? No standby takes over until it is resumed.".to_owned()
             }
             Self::Resume => "Resume the cluster?".to_owned(),
         }

@@ -269,8 +269,8 @@ mod tests {
 ────────────────────────────────────────────────────────────────────────────────
 member role           state             TL     lag 4 min, █ 1 MB
 p1     Leader         running            2
-+ p2   Replica        streaming          2     0 B              ▁     ▃     █▅ ▁
-  + p3 Replica        streaming          2     0 B              ▁     ▁     ▁▁ ▁
++ p2   Standby        streaming          2     0 B              ▁     ▃     █▅ ▁
+  + p3 Standby        streaming          2     0 B              ▁     ▁     ▁▁ ▁
  what happened ─────────────────────────────────────────────────────────────────
 11-23 20:36:24 p1 became the leader, after timeline 1
 ";
@@ -279,7 +279,7 @@ p1     Leader         running            2
         let note = wrap_text(&state.survival.summary, 80);
         let gap = "\n".repeat(15 - note.len());
         let note: String = note.iter().map(|line| line.trim_end().to_owned() + "\n").collect();
-        let expected = format!("demo   p1 leads, 2 replicas stream\n{note}{expected}{gap}{KEYS}\n");
+        let expected = format!("demo   p1 leads, 2 standbys stream\n{note}{expected}{gap}{KEYS}\n");
         assert_eq!(drawn(&state, 80, 24), expected);
     }
 
@@ -352,7 +352,7 @@ Switch over from p1 to p2?  y: yes   n: no
         state.observe(Err(error), Duration::from_secs(160));
         let text = drawn(&state, 80, 24);
         assert!(text.starts_with("demo   out of date\n─"), "{text}");
-        assert!(text.contains("this is out of date: no answer from etcd"), "{text}");
+        assert!(text.contains("\nno answer from etcd\n"), "{text}");
     }
 
     #[test]

@@ -9,7 +9,7 @@ use crate::commands::health::{self, Health};
 use crate::model::cluster_health::pending_restarts;
 use crate::model::dynamic_settings::is_paused;
 use crate::outcome::CtlError;
-use crate::output::cluster_document::api_document;
+use crate::output::cluster_document::shown_document;
 use crate::output::cluster_table;
 use crate::plan;
 use chrono::{DateTime, Local};
@@ -277,7 +277,9 @@ impl TopState {
     /// planned, and what is under way.
     pub fn attention(&self) -> (Health, Vec<String>) {
         let (health, findings) = health::assess_health(&self.view, &self.survival);
-        let outdated = self.outdated.iter().map(|why| format!("this is out of date: {why}"));
+        let outdated = self.outdated.iter().flat_map(|why| why.lines()).map(str::to_owned);
+        // What an old view lacks may be there by now.
+        let findings = findings.into_iter().filter(|_| self.outdated.is_none());
         let ongoing = self.ongoing.iter().map(|operation| format!("under way: {operation}"));
         let all = outdated.chain(ongoing).chain(findings).chain(pending_operations(&self.view));
         (health, all.collect())
@@ -340,7 +342,7 @@ fn pending_operations(view: &ClusterView) -> Vec<String> {
 
 /// Returns the members as `topology` orders them.
 fn rows(cluster: &str, view: &ClusterView) -> Vec<MemberRow> {
-    let members = api_document(cluster, view).members;
+    let members = shown_document(cluster, view).members;
     let mut ordered = cluster_table::order_by_topology(&members);
     // Members that name each other as their upstream have no place in the topology.
     for member in &members {
@@ -354,7 +356,7 @@ fn rows(cluster: &str, view: &ClusterView) -> Vec<MemberRow> {
             is_leader: view.leader_name() == Some(&name),
             name,
             label,
-            role: cluster_table::role(member),
+            role: cluster_table::role(member).replace("Replica", "Standby"),
             state: member.state.clone(),
             timeline: member.timeline.map(u64::from),
             lag: member.lag.and_then(Lag::bytes),

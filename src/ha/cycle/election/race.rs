@@ -49,7 +49,7 @@ pub async fn acquire_lock(cycle: &mut Cycle<'_>) -> Decision {
     }
     // From here on this member gives no failsafe promise; one that it gave a moment ago is kept.
     if !cycle.ports.promises.suspend_promises(cycle.now()) {
-        let why = "I promised a primary without the DCS not to run for leader";
+        let why = "I promised a primary without the store not to run for leader";
         cycle.add_reason(Rule::Promised, why);
         let at = cycle.now().plus(1_000);
         return Decision::line("not racing: another member goes on as the leader").again_at(at);
@@ -122,7 +122,7 @@ async fn on_lock_acquired(cycle: &mut Cycle<'_>, may_give_way: bool) -> Decision
     }
     if !is_read {
         let at = cycle.now();
-        return Decision::line("acquired the leader lock, and the DCS cannot be read now")
+        return Decision::line("acquired the leader lock, and the store cannot be read now")
             .again_at(at);
     }
     // A late write of `/status` may be this primary's own.

@@ -167,7 +167,7 @@ impl DataDirectory {
                 && !directory.has_note_failed.swap(true, Ordering::Relaxed)
             {
                 tracing::warn!(
-                    "{why}; after a restart this agent may not notice that the DCS has lost its records"
+                    "{why}; after a restart this agent may not notice that the store has lost its records"
                 );
             }
         });

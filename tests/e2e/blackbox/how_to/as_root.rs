@@ -19,7 +19,7 @@ async fn root_acts_as_postgres_on_a_node() {
     machines.shows(1, "hathi ctl list", "Leader | running").await;
     assert_eq!(machines.run(1, "find /var/lib/postgresql -maxdepth 1 ! -user postgres").await, "");
 
-    let doctor = prints("hathi ctl doctor || true", "/etc/hathi/main.yml").await;
+    let doctor = prints("hathi ctl doctor --all || true", "/etc/hathi/main.yml").await;
     assert!(!doctor.contains("rights to write are not checked"), "{doctor}");
     let renew =
         "hathi renew-certificate /etc/hathi/main.yml && stat -Lc %U /etc/hathi/main.node.pem";

@@ -145,7 +145,7 @@ async fn a_formation_is_made_and_restored() {
     ] {
         machines.refuses_init(3, options, words).await;
     }
-    let said = machines.run(2, "hathi ctl doctor # exit status 0, 1 or 2").await;
+    let said = machines.run(2, "hathi ctl doctor --all # exit status 0, 1 or 2").await;
     assert!(said.contains("ok: ") && !said.contains("trusts the clients"), "{said}");
     machines.refuses(1, "hathi ctl dcs remove db2 --force", "add --group 1").await;
     machines.run(2, "hathi ctl backup | grep 'last restore point'").await;

@@ -73,7 +73,7 @@ async fn sessions_outlast_a_replacement_and_a_stall() {
         "kill -STOP $(cat /run/main.pid); sleep 3; kill -CONT $(cat /run/main.pid)",
     ] {
         machines.run(1, event).await;
-        machines.shows(1, "hathi ctl health", "db1 leads, 2 replicas stream").await;
+        machines.shows(1, "hathi ctl health", "db1 leads, 2 standbys stream").await;
         let after = ended().await;
         let logs = machines.run(1, "tail -n 30 /mnt/db1.log /mnt/db4.log").await;
         assert_eq!(after, before, "{event}\n{logs}");

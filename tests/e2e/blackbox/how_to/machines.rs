@@ -102,12 +102,12 @@ impl Machines {
     /// Waits until this node leads a healthy cluster of three.
     pub async fn is_healthy_under(&self, n: usize) {
         self.shows(n, "hathi ctl list | grep Leader", &format!("db{n}")).await;
-        self.shows(n, "hathi ctl health", "2 replicas stream").await;
+        self.shows(n, "hathi ctl health", "2 standbys stream").await;
     }
 
     /// Makes this node the leader of a healthy cluster of three.
     pub async fn lead(&self, n: usize) {
-        self.shows(n, "hathi ctl health", "2 replicas stream").await;
+        self.shows(n, "hathi ctl health", "2 standbys stream").await;
         if !self.run(n, "hathi ctl list | grep Leader").await.contains(&format!("db{n}")) {
             if self.run(n, "hathi ctl show-config").await.contains("synchronous_mode") {
                 self.shows(n, "hathi ctl list | grep -c 'Quorum Standby'", "2").await;

@@ -98,7 +98,7 @@ async fn passwords_and_nodes() {
     machines.type_block(4, &join).await;
     machines.has(4, "TABLE orders", "7").await;
     machines.type_block(1, &check).await;
-    machines.run(1, "grep 'raft: refused 10.0.0.4' /mnt/db?.log # exit status 1").await;
+    machines.run(1, "grep 'store: refused 10.0.0.4' /mnt/db?.log # exit status 1").await;
 
     for (n, block) in [1, 4, 1].into_iter().zip(steps::<3>(&mut page, "Remove a member")) {
         machines.type_block(n, &block).await;

@@ -312,7 +312,7 @@ async fn two_clusters_on_three_machines() {
         let blocks =
             ALL.map(|n| (n, block.with("address 10.0.0.1", &format!("address 10.0.0.{n}"))));
         hathi_tasks::join_all(blocks.iter().map(|(n, it)| machines.type_block(*n, it))).await;
-        machines.shows(1, &format!("hathi ctl health {name}"), "2 replicas stream").await;
+        machines.shows(1, &format!("hathi ctl health {name}"), "2 standbys stream").await;
         assert_eq!(
             machines.type_block(1, &block).await,
             format!("/etc/hathi/{name}.yml: unchanged\n")

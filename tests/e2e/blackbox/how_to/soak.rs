@@ -91,7 +91,7 @@ async fn make_cluster() -> Machines {
     for (n, line) in (2..).zip(said.lines().filter(|line| line.contains("hathi init --join"))) {
         machines.run(n, &format!("{line} </mnt/secret")).await;
     }
-    machines.shows(1, "hathi ctl health", "4 replicas stream").await;
+    machines.shows(1, "hathi ctl health", "4 standbys stream").await;
     let witness =
         "hathi init --join 10.0.0.1 --address 10.0.0.6 --witness --start --yes </mnt/secret";
     machines.run(WITNESS, witness).await;
@@ -150,7 +150,7 @@ impl Soak {
     /// standby may then be the candidate of a switchover.
     async fn whole_under(&self) -> usize {
         self.machines.shows(WITNESS, "hathi witness --check /etc/hathi/main.yml", "6 of 6").await;
-        let ask = "health=$(hathi ctl health); [[ $health == *'4 replicas stream'* ]]; list=$(hathi ctl list); echo \"$list\"; \
+        let ask = "health=$(hathi ctl health); [[ $health == *'4 standbys stream'* ]]; list=$(hathi ctl list); echo \"$list\"; \
                    [[ $list == *'on, armed'*'survives 2'* && $(grep -c 'Quorum Standby' <<<\"$list\") = 4 ]]";
         let list = self.machines.shows(2, ask, "held by db").await;
         let leader = list.lines().find(|line| line.contains("Leader")).unwrap();

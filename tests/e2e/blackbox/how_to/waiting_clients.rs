@@ -164,7 +164,7 @@ impl Test {
             // The agent has ended a server that hangs.
             Fault::Switchover | Fault::Hang => {}
         }
-        machines.shows(2, "hathi ctl health", "2 replicas stream").await;
+        machines.shows(2, "hathi ctl health", "2 standbys stream").await;
         for n in 2..=3 {
             machines
                 .sql(

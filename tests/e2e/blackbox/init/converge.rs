@@ -46,7 +46,7 @@ async fn one_command_sets_up_and_extends_a_cluster() {
     machines.write_local_file("tags: {rack: seven}\n");
     assert_eq!([1, 0].map(|n| machines.converge(n, two)), [Ok(true), Ok(true)]);
     let _agents = [start(0), start(1)];
-    machines.wait_for_output("wait all-streaming", "all replicas stream").await;
+    machines.wait_for_output("wait all-streaming", "all standbys stream").await;
     machines.wait_for_output("list", "rack: seven").await;
     let ctl = |words: &str| machines.run(0, &format!("hathi ctl -c hathi-main.yml {words}"), "");
     ctl("change-passwords --force").unwrap();
@@ -63,7 +63,7 @@ async fn one_command_sets_up_and_extends_a_cluster() {
         (0..3).for_each(|n| assert_eq!(machines.converge(n, three), Ok(is_changed), "{n}"));
     }
     let _third = start(2);
-    machines.wait_for_output("clusters", "2 replicas stream").await;
+    machines.wait_for_output("clusters", "2 standbys stream").await;
 
     let witness = format!("{three} --witness --tls yes");
     assert_eq!([(); 2].map(|()| machines.converge(3, &witness)), [Ok(true), Ok(false)]);

@@ -177,7 +177,7 @@ async fn the_secret_is_replaced_under_a_client() {
     // A new node serves the old clients, under the name that only one other certificate has.
     let secret = nodes.secret(standby);
     nodes.join(3, "", &secret);
-    nodes.shows(&format!("{CTL} health"), "3 replicas stream").await;
+    nodes.shows(&format!("{CTL} health"), "3 standbys stream").await;
     let through_name = format!(
         "psql -wc '' 'host=db.example.org hostaddr=127.0.0.4 port={} dbname=postgres user=app password=app sslmode=verify-full sslrootcert=old.crt'",
         nodes.machines.postgres_port
@@ -187,7 +187,7 @@ async fn the_secret_is_replaced_under_a_client() {
         .unwrap();
     assert_writes(&mut application).await;
     ctl(&nodes, standby, "switchover --force").unwrap();
-    nodes.shows(&format!("{CTL} health"), "3 replicas stream").await;
+    nodes.shows(&format!("{CTL} health"), "3 standbys stream").await;
 }
 
 /// A node with a wrong file stops the command before any change, and a new node gets today's passwords.

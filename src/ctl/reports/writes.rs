@@ -1,0 +1,61 @@
+//! Whether clients can write, which is the first thing that an operator asks.
+
+use super::cluster_report::ClusterReport;
+use crate::model::dynamic_settings::is_standby_cluster;
+use hathi_dcs::MemberName;
+use hathi_ha::find_unmanaged_primary;
+use hathi_model::problem::ProblemKind::{
+    self, CommitWait, Connections, FloatingAddress, ReadOnly, Sessions, Unresponsive,
+};
+use std::fmt;
+
+/// The problems of a leader with which some or all of its clients cannot write.
+const OBSTACLES: [ProblemKind; 6] =
+    [CommitWait, Connections, FloatingAddress, ReadOnly, Sessions, Unresponsive];
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Writes {
+    /// The leader itself has said that it is a running primary.
+    Work(MemberName),
+    /// The same in a standby cluster, which is not meant to take any.
+    Replayed(MemberName),
+    /// The leader does not answer or has an obstacle, or a primary may run without its agent.
+    InDoubt(Option<MemberName>),
+    Stopped,
+}
+
+impl Writes {
+    /// `are_stopped`: the records or a problem show that there is no leader, or that it takes no writes.
+    pub fn of(report: &ClusterReport<'_>, are_stopped: bool) -> Self {
+        if let Some(primary) = find_unmanaged_primary(report.view) {
+            return Self::InDoubt(primary.name);
+        }
+        let Some(name) = report.view.leader_name().filter(|_| !are_stopped).cloned() else {
+            return Self::Stopped;
+        };
+        let is_seen = report.members.iter().filter(|it| it.name == name).any(|leader| {
+            leader.status.as_ref().is_ok_and(|status| status.is_leading())
+                && OBSTACLES.iter().all(|kind| leader.problem(*kind).is_none())
+        });
+        match (is_seen, is_standby_cluster(report.view)) {
+            (true, false) => Self::Work(name),
+            (true, true) => Self::Replayed(name),
+            (false, false) => Self::InDoubt(Some(name)),
+            (false, true) => Self::Stopped,
+        }
+    }
+}
+
+impl fmt::Display for Writes {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Work(name) => write!(f, "Writes work on {name}"),
+            Self::Replayed(name) => {
+                write!(f, "{name} leads this standby cluster, which takes no writes")
+            }
+            Self::InDoubt(Some(name)) => write!(f, "Writes may not work on {name}"),
+            Self::InDoubt(None) => f.write_str("Writes may not work"),
+            Self::Stopped => f.write_str("Writes do not work"),
+        }
+    }
+}
