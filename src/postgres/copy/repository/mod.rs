@@ -68,6 +68,10 @@ impl BackupError {
         Self { what: what.into(), output }
     }
 
+    fn says(&self, words: &str) -> bool {
+        self.output.as_ref().is_some_and(|line| line.contains(words))
+    }
+
     /// Returns both parts as one line.
     pub fn into_line(self) -> String {
         self.output.iter().fold(self.what, |what, line| format!("{what}: {line}"))

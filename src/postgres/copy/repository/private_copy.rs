@@ -7,11 +7,13 @@ use hathi_disk::on_disk;
 use hathi_postgres_data_dir::atomic_files::list_if_present;
 use hathi_postgres_data_dir::disk_space;
 use hathi_postgres_settings::PostgresSettings;
+use std::fs::Permissions;
 use std::io;
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-pub(super) const NEW_TABLESPACE: &str =
+const NEW_TABLESPACE: &str =
     "a tablespace is newer than the backup, and cannot be restored beside the server";
 const ROOM_INTERVAL: Duration = Duration::from_millis(250);
 /// Puts a shell and its children first for the kernel's killer.
@@ -24,6 +26,8 @@ pub(super) struct PrivateCopy<'a> {
     pub range: &'a Range,
     live: &'a PostgresSettings,
     directory: PathBuf,
+    /// What to do about a tablespace that the backup lacks.
+    advice: &'static str,
     /// Those of the copy's server.
     pub settings: PostgresSettings,
     /// Begins each line of a shell that works on the copy.
@@ -36,6 +40,7 @@ impl<'a> PrivateCopy<'a> {
         range: &'a Range,
         live: &'a PostgresSettings,
         directory: PathBuf,
+        advice: &'static str,
     ) -> Self {
         let settings = PostgresSettings { data_dir: directory.join("data"), ..live.clone() };
         // A restore of pgBackRest would lock the stanza, and empty the queue of the running server.
@@ -43,7 +48,7 @@ impl<'a> PrivateCopy<'a> {
             "{KILL_FIRST}export PGBACKREST_LOCK_PATH={0} PGBACKREST_SPOOL_PATH={0}; ",
             quote(&directory)
         );
-        Self { repository, range, live, directory, settings, preamble }
+        Self { repository, range, live, directory, advice, settings, preamble }
     }
 
     fn command(&self, action: ToolAction<'_>) -> String {
@@ -59,8 +64,9 @@ impl<'a> PrivateCopy<'a> {
             .await
     }
 
-    /// Must come between the restore and the recovery. `advice` is for a tablespace that the backup lacks.
-    pub async fn confine(&self, advice: &'static str) -> Result<(), String> {
+    /// Must come between the restore and the recovery.
+    pub async fn confine(&self) -> Result<(), String> {
+        let advice = self.advice;
         let (directory, live_dir) = (self.directory.clone(), self.live.data_dir.clone());
         on_disk(move || confine(&directory, &live_dir, advice)).await
     }
@@ -77,7 +83,11 @@ impl<'a> PrivateCopy<'a> {
         let options = small.into_iter().chain(quiet).map(String::from);
         let options = options.chain([format!("--restore_command={fetch}")]).collect();
         let configuration = vec![live.config_file(), live.data_dir.join("postgresql.auto.conf")];
-        Recovery { settings, range, target, configuration, options, preamble }.run().await
+        let recovery = Recovery { settings, range, target, configuration, options, preamble };
+        recovery.run().await.map_err(|why| {
+            let is_tablespace = why.says("symbolic link \"pg_tblspc");
+            if is_tablespace { format!("{NEW_TABLESPACE}: {}", self.advice).into() } else { why }
+        })
     }
 
     /// Fails when the disk is almost full, and never succeeds.
@@ -116,5 +126,6 @@ fn confine(directory: &Path, live_dir: &Path, advice: &str) -> io::Result<()> {
             )));
         }
     }
-    Ok(())
+    // The running server need not have a new tablespace: it may lag, or have dropped it. So its replay must fail.
+    fs_err::set_permissions(data_dir.join("pg_tblspc"), Permissions::from_mode(0o500))
 }

@@ -6,7 +6,7 @@
 //! However this process ends, the kernel stops the server, and a shell deletes the files. What a power cut leaves is
 //! deleted by the agent, or before the next copy.
 
-use super::private_copy::{NEW_TABLESPACE, PrivateCopy};
+use super::private_copy::PrivateCopy;
 use super::recovery::PrivateServer;
 use super::{BackupError, Range, damage, format_time, verification};
 use crate::bootstrap::restore::recovery_state;
@@ -23,11 +23,10 @@ use std::fs::{File, Permissions};
 use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::CommandExt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 
 const PREFIX: &str = "hathi-temporary-copy.";
-const OTHER_MACHINE: &str = "restore a copy on another machine";
 /// Deletes the directory `$0` at the end of the standard input, and again if a process that is ending still writes there.
 const CLEANER: &str = r#"trap '' HUP INT TERM; read -r line
 for n in $(seq 50); do chmod u+w "$0/data/pg_tblspc"; rm -rf -- "$0"; sleep 0.2; test -e "$0" || exit 0; done; exit 1"#;
@@ -130,7 +129,8 @@ impl<'a> TemporaryCopy<'a> {
         live: &'a PostgresSettings,
         directory: &'a CopyDirectory,
     ) -> Self {
-        Self(PrivateCopy::new(repository, range, live, directory.path.clone()))
+        let advice = "restore a copy on another machine";
+        Self(PrivateCopy::new(repository, range, live, directory.path.clone(), advice))
     }
 
     /// Never succeeds.
@@ -148,21 +148,15 @@ impl<'a> TemporaryCopy<'a> {
     pub async fn start(&self, target: &RestoreTarget) -> Result<CopyServer, BackupError> {
         let (copy, settings) = (&self.0, &self.0.settings);
         copy.restore().await?;
-        copy.confine(OTHER_MACHINE).await?;
-        let data_dir = settings.data_dir.clone();
-        on_disk(move || forbid_new_tablespaces(&data_dir)).await?;
-        let says = |why: &BackupError, words| why.output.iter().any(|it| it.contains(words));
-        let (recovered, mut notice) = match copy.recover(target.parameter()).await {
+        copy.confine().await?;
+        let (server, mut notice) = match copy.recover(target.parameter()).await {
             // PostgreSQL finds a time only by a later commit, which a quiet database lacks.
-            Err(why) if says(&why, "before configured recovery target") => {
-                (copy.recover(None).await, "The archive has no commit after that time. ".to_owned())
-            }
-            recovered => (recovered, String::new()),
+            Err(why) if why.says("before configured recovery target") => (
+                copy.recover(None).await?,
+                "The archive has no commit after that time. ".to_owned(),
+            ),
+            recovered => (recovered?, String::new()),
         };
-        let server = recovered.map_err(|why| {
-            let is_tablespace = says(&why, "symbolic link \"pg_tblspc");
-            if is_tablespace { format!("{NEW_TABLESPACE}: {OTHER_MACHINE}").into() } else { why }
-        })?;
         let (session, _) = recovery_state(settings, &settings.database).await?;
         notice += &match read_last_commit(&session).await {
             Some(last) if target.time.is_some_and(|time| last > time) => {
@@ -180,10 +174,4 @@ impl<'a> TemporaryCopy<'a> {
         ];
         Ok(CopyServer { _server: server, variables, notice })
     }
-}
-
-/// Makes the replay of CREATE TABLESPACE fail before it writes a file to the real path. The running server need not
-/// have that tablespace: it may lag, or have dropped it.
-fn forbid_new_tablespaces(data_dir: &Path) -> io::Result<()> {
-    fs_err::set_permissions(data_dir.join("pg_tblspc"), Permissions::from_mode(0o500))
 }

@@ -13,8 +13,9 @@ use hathi_postgres_data_dir::atomic_files::remove_directory;
 use hathi_postgres_data_dir::disk_space;
 use hathi_postgres_settings::PostgresSettings;
 use rustix::process::Signal;
+use std::fs::Permissions;
 use std::io;
-use std::os::unix::fs::DirBuilderExt;
+use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -43,6 +44,11 @@ pub fn directory(settings: &PostgresSettings, verify: &VerifySettings) -> PathBu
 pub async fn remove(directory: PathBuf) -> Result<(), String> {
     on_disk(move || {
         stop_server(&directory.join("data"));
+        // The copy was confined, unless its restore failed.
+        let _ = fs_err::set_permissions(
+            directory.join("data/pg_tblspc"),
+            Permissions::from_mode(0o700),
+        );
         remove_directory(&directory)
     })
     .await
@@ -106,7 +112,8 @@ pub async fn verify(
     live: &PostgresSettings,
     verify: &VerifySettings,
 ) -> Result<Verified, BackupError> {
-    let mut copy = PrivateCopy::new(repository, range, live, directory(live, verify));
+    let mut copy =
+        PrivateCopy::new(repository, range, live, directory(live, verify), "take a backup first");
     copy.preamble += LOW_PRIORITY;
     tokio::select! {
         verified = restore_and_check(&copy, verify) => verified,
@@ -125,7 +132,7 @@ async fn restore_and_check(
         damage::note_of_restore(repository, backup, &why).await.unwrap_or_else(warn);
         return Err(why);
     }
-    copy.confine("take a backup first").await?;
+    copy.confine().await?;
     let recovered = copy.recover(None).await;
     if let Err(why) = &recovered {
         let wanted = Wanted::of_range(range);

@@ -101,6 +101,8 @@ async fn a_copy_is_harmless_and_bad_input_is_refused() {
     }
     let segment = machines.archive_row(1).await;
     machines.refuses(1, &format!("{WITH} true"), "a tablespace is newer").await;
+    machines.refuses(1, "hathi ctl backup --verify", "take a backup first").await;
+    machines.shows(1, "ls /var/lib/postgresql | grep -c verification || true", "0").await;
     assert_eq!(machines.run(1, &format!("find /tmp/space -type f; {IS_CLEAN}")).await, "");
 
     machines.run(1, "mkdir /tmp/small; mount -t tmpfs -o size=50M none /tmp/small").await;
