@@ -31,6 +31,7 @@ pub enum EventKind {
     Member,
     Configuration,
     Backup,
+    Verification,
     Restore,
     Upgrade,
     /// A member gave up WAL that the leader lacks.
@@ -98,7 +99,8 @@ impl ClusterEvent {
 
     /// As [`Self::text`], with `remark` after the first clause.
     pub fn text_with(&self, remark: &str) -> String {
-        let successor = self.new_leader.iter().map(|name| format!("{name} took over")).collect();
+        let verb = if self.member.is_some() { "took over" } else { "leads" };
+        let successor = self.new_leader.iter().map(|name| format!("{name} {verb}")).collect();
         [vec![format!("{}{remark}", self.what)], successor, self.consequences()].concat().join("; ")
     }
 
@@ -119,7 +121,7 @@ impl ClusterEvent {
                 lasted.is_none().then(|| "writes stopped".to_owned())
             }
             (None, Some(ms)) => Some(format!("ended after {}", describe_ms(ms))),
-            (None, None) => (self.kind == EventKind::Problem).then(|| "it lasts".to_owned()),
+            (None, None) => (self.kind == EventKind::Problem).then(|| "not over yet".to_owned()),
         };
         let loss = self.commits_lost.map(|is_lost| {
             if is_lost { "confirmed commits may be lost" } else { "no confirmed commit was lost" }
@@ -185,6 +187,7 @@ mod tests {
         let died = ClusterEvent {
             writes_stopped_ms: Some(2_100),
             commits_lost: Some(false),
+            member: Some("db4".into()),
             new_leader: Some("db3".into()),
             ..ClusterEvent::new(
                 at("2027-01-08T10:18:10Z").to_utc(),

@@ -413,7 +413,11 @@ fn root_cause(error: &(dyn std::error::Error + 'static)) -> String {
     while let Some(inner) = cause.source() {
         cause = inner;
     }
-    cause.to_string()
+    if cause.is::<tokio::time::error::Elapsed>() {
+        "no connection in time".to_owned()
+    } else {
+        cause.to_string()
+    }
 }
 
 /// Returns the URL of another path on the server of a member's `api_url`.

@@ -17,6 +17,7 @@ use chrono::{DateTime, Utc};
 use futures::future::try_join_all;
 use hathi_dcs::ClusterView;
 use hathi_model::backup::{self, BackupResult, BackupRun, Backups, CLAIM_EXPIRY_MS};
+use hathi_model::event_log::EventKind;
 use hathi_model::operation::{Operations, UpdateError};
 use hathi_postgres::repository::{self, BackupError, Depth, Survey, Wanted, format_time};
 use serde_json::{Value, json};
@@ -277,7 +278,7 @@ async fn request(cluster: &Cluster, verifies: bool) -> Result<DateTime<Utc>, Ctl
         }
     });
     let requested = requested.await.map_err(|error| CtlError::refused(error.to_string()))?;
-    cluster.note_request(hathi_model::event_log::EventKind::Backup).await;
+    cluster.note_request(if verifies { EventKind::Verification } else { EventKind::Backup }).await;
     Ok(requested)
 }
 

@@ -10,10 +10,10 @@ use crate::model::dynamic_settings::is_paused;
 use crate::model::groups::{Groups, label, line_about};
 use crate::outcome::{CtlError, Outcome};
 use crate::reports::cluster_report::{ClusterReport, Questions};
-use crate::reports::writes::Writes;
+use crate::reports::writes::{TOO_BUSY, Writes};
 use crate::reports::{reported_problem, roll_call};
-use chrono::{Local, TimeDelta};
-use hathi_dcs::{ClusterView, MemberName};
+use chrono::Local;
+use hathi_dcs::ClusterView;
 use hathi_ha::find_unmanaged_primary;
 use hathi_ha::survival::forecast;
 use hathi_model::event_log::{events_of, last_interruption};
@@ -21,9 +21,6 @@ use hathi_rest::survival::{SUBJECT, SurvivalDocument};
 use hathi_tasks::join_all;
 use serde_json::json;
 use std::cmp::Reverse;
-
-/// Time for which a stop of writes may be the reason why a cluster is degraded.
-const RECENT: TimeDelta = TimeDelta::minutes(10);
 
 /// `health`
 #[derive(Clone, Debug, clap::Args)]
@@ -64,13 +61,8 @@ impl Health {
 pub async fn run(context: &Context<'_>, arguments: &HealthArguments) -> Result<Outcome, CtlError> {
     let console = context.console;
     let name = arguments.cluster_name.as_deref();
-    let read = async {
-        let name = context.cluster_name(name)?;
-        let groups = async { context.connect(&name).await?.load_groups().await };
-        roll_call::read(context, &name, groups).await
-    };
-    let (health, findings) = match read.await {
-        Ok(groups) => report(context, &groups).await,
+    let (health, findings) = match examine_all(context, name).await {
+        Ok((groups, verdicts)) => report(context, &groups, verdicts),
         Err(CtlError::Aborted) => return Err(CtlError::Aborted),
         Err(error) => {
             console.print_line(error.to_string());
@@ -82,13 +74,37 @@ pub async fn run(context: &Context<'_>, arguments: &HealthArguments) -> Result<O
     Ok(health.outcome())
 }
 
+/// Reads and judges each group. A leader that has not answered may have been replaced during the wait for it.
+async fn examine_all(
+    context: &Context<'_>,
+    name: Option<&str>,
+) -> Result<(Groups, Vec<Verdict>), CtlError> {
+    let name = context.cluster_name(name)?;
+    let read = || {
+        roll_call::read(context, &name, async { context.connect(&name).await?.load_groups().await })
+    };
+    let judge = async |groups: Groups| {
+        let verdicts = join_all(groups.views.iter().map(|(_, view)| examine(context, view))).await;
+        (groups, verdicts)
+    };
+    let leaders =
+        |groups: &Groups| Vec::from_iter(groups.views.iter().map(|it| it.1.leader_name().cloned()));
+    let first = judge(read().await?).await;
+    if first.1.iter().any(|it| matches!(it.writes, Writes::InDoubt(_)))
+        && let Ok(groups) = read().await
+        && leaders(&groups) != leaders(&first.0)
+    {
+        return Ok(judge(groups).await);
+    }
+    Ok(first)
+}
+
 /// Prints how each group is. Returns the worst state, and the findings of all groups.
-async fn report(context: &Context<'_>, groups: &Groups) -> (Health, Vec<String>) {
+fn report(context: &Context<'_>, groups: &Groups, verdicts: Vec<Verdict>) -> (Health, Vec<String>) {
     let console = context.console;
-    let results = join_all(groups.views.iter().map(|(_, view)| examine(context, view))).await;
     let (mut worst, mut all_findings, mut documents) = (Health::Healthy, Vec::new(), Vec::new());
     let (mut all_kept_data, mut paragraphs) = (Vec::new(), Vec::new());
-    for ((group, view), verdict) in groups.views.iter().zip(results) {
+    for ((group, view), verdict) in groups.views.iter().zip(verdicts) {
         let mut lines = verdict.opening();
         let Verdict { health, writes, interruption: _, findings, survival, kept_data } = verdict;
         let mut note = survival.as_ref().and_then(|survival| survival_note(health, survival));
@@ -160,6 +176,9 @@ impl Verdict {
     /// Returns the findings after a first line that tells whether writes work, and why an operator is needed.
     fn opening(&self) -> Vec<String> {
         if let Some(interruption) = &self.interruption {
+            let interruption = interruption
+                .strip_prefix("the ")
+                .map_or(interruption.clone(), |it| format!("The {it}"));
             return [&[format!("{}. {interruption}.", self.writes)][..], &self.findings].concat();
         }
         let Some((first, others)) = self.findings.split_first() else {
@@ -173,7 +192,7 @@ impl Verdict {
 
 /// Asks the members of one group, and judges it.
 pub(super) async fn examine(context: &Context<'_>, view: &ClusterView) -> Verdict {
-    let questions = Questions::Problems(reported_problem::LONG_TIMEOUT);
+    let questions = Questions::Writes(reported_problem::LONG_TIMEOUT);
     judge(&ClusterReport::collect(&context.members, view, &view.members, questions).await)
 }
 
@@ -182,15 +201,20 @@ fn judge(report: &ClusterReport<'_>) -> Verdict {
     let survival = SurvivalDocument::of(view);
     let (mut health, mut findings) = assess_health(view, &survival);
     let reported = reported_problem::describe(report);
-    if reported.stops_writes {
+    let down = describe_stopped_leader(report).filter(|_| health < Health::NoLeader);
+    if reported.stops_writes || down.is_some() {
         health = Health::NoWrites;
     }
+    findings.extend(down);
     // The records promise too much while a member is dead and its record has not expired.
     let is_in_doubt = reported.stops_writes || !reported.silent.is_empty();
     if reported.names_gone_members {
         let said_better = vanished_members(view);
-        let is_risk = |it: &String| reported.tells_risk && it.starts_with(&survival.summary);
-        findings.retain(|finding| !said_better.contains(finding) && !is_risk(finding));
+        findings.retain(|finding| !said_better.contains(finding));
+    }
+    // The remedy for a member that is away is its return, and no change of the configuration.
+    if reported.tells_risk || is_in_doubt && !survival.lost.is_empty() {
+        findings.retain(|finding| !finding.starts_with(&survival.summary));
     }
     // The record of a member that does not answer is old.
     for (name, sentence) in streaming_problems_by_name(view) {
@@ -210,21 +234,32 @@ fn judge(report: &ClusterReport<'_>) -> Verdict {
         health = Health::Degraded;
     }
     let survival = (survival.is_at_risk || !is_in_doubt).then_some(survival);
-    let interruption =
-        matches!(writes, Writes::Work(_)).then(|| describe_interruption(view, health)).flatten();
+    let interruption = describe_interruption(view, health, &reported.silent)
+        .filter(|_| matches!(writes, Writes::Work(_)));
     Verdict { health, writes, interruption, findings, survival, kept_data: reported.kept_data }
 }
 
-/// Describes the last stop of writes. In a degraded cluster, one that is old and has left no trace gives way to the findings.
-fn describe_interruption(view: &ClusterView, health: Health) -> Option<String> {
+/// The record of the leader may be a cycle old, and never shows a short recovery after a crash.
+fn describe_stopped_leader(report: &ClusterReport<'_>) -> Option<String> {
+    let leader = report.members.iter().find(|it| Some(&it.name) == report.view.leader_name())?;
+    let status =
+        leader.status.as_ref().ok().filter(|it| !it.is_running() && it.state != TOO_BUSY)?;
+    Some(format!(
+        "{} has the leader lock, but its PostgreSQL is not running (state: {})",
+        leader.name, status.state
+    ))
+}
+
+/// Describes the last stop of writes. In a degraded cluster it gives way to the findings, unless its member is still away.
+fn describe_interruption(view: &ClusterView, health: Health, silent: &[String]) -> Option<String> {
     let (events, now) = (events_of(view), Local::now());
     let last = last_interruption(&events, now.to_utc())?;
-    let is_missing =
-        |name: &MemberName| view.is_gone(name) || vanished_names(view).contains(&name.as_str());
-    let is_news = health == Health::Healthy
-        || now.to_utc() - last.at < RECENT
-        || last.member.as_ref().is_some_and(is_missing);
-    is_news.then(|| last.sentence(now.fixed_offset()))
+    let is_away = last.member.as_ref().is_some_and(|name| {
+        vanished_names(view).iter().any(|it| *it == name.as_str() || *it == name.slot_name())
+            || silent.contains(&name.to_string())
+            || streaming_problems_by_name(view).iter().any(|it| it.0 == name)
+    });
+    (health == Health::Healthy || is_away).then(|| last.sentence(now.fixed_offset()))
 }
 
 /// Returns how the cluster is, and a sentence for everything that is wrong.
@@ -238,6 +273,8 @@ pub(super) fn assess_health(
         return (Health::NoLeader, vanished_members(view).into_iter().chain(risk).collect());
     }
     if let Err(why) = working_leader(view) {
+        // What a further failure would do matters when writes work again.
+        let risk = risk.filter(|_| survival.lost.is_empty());
         let findings = std::iter::once(why).chain(vanished_members(view)).chain(risk).collect();
         let health = if view.is_unlocked() { Health::NoLeader } else { Health::NoWrites };
         return (health, findings);
@@ -344,6 +381,8 @@ mod tests {
             ("config", Some(json!({"standby_cluster": {"restore_command": "c"}}))),
             ("members/p1", complete_record("standby_leader")),
         ];
+        let read_only =
+            json!({"postgresql": {"parameters": {"default_transaction_read_only": "on"}}});
         let standby_leader = json!({"state": "running", "role": "standby_leader"});
         for (changes, of_leader, expected) in [
             (vec![], primary(&[]), "Writes work on p1."),
@@ -369,6 +408,17 @@ mod tests {
                 json!({}),
                 "Writes may not work",
             ),
+            (
+                vec![],
+                json!({"state": "starting"}),
+                "Writes do not work; p1 has the leader lock, but",
+            ),
+            (vec![], json!({"state": "unknown"}), "Writes work on p1."),
+            (
+                vec![("config", Some(read_only))],
+                primary(&[]),
+                "p1 leads, and default_transaction_read_only",
+            ),
             (follows, standby_leader, "p1 leads this standby cluster"),
         ] {
             let lines = opening(&complete_cluster(&changes), [of_leader, json!({}), json!({})]);
@@ -384,12 +434,12 @@ mod tests {
             (whole.clone(), 600, true),
             (whole, 3000, false),
             (dead, 600, true),
-            (paused.clone(), 1, true),
-            (paused, 600, false),
+            (paused, 1, false),
+            (("members/p2", None), 1, false),
             (("leader", None), 1, false),
         ] {
             let event = json!({
-                "at": chrono::Utc::now() - TimeDelta::minutes(minutes), "kind": "failover", "member": "p3",
+                "at": chrono::Utc::now() - chrono::TimeDelta::minutes(minutes), "kind": "failover", "member": "p3",
                 "what": "p3 died", "writes_stopped_ms": 2100, "commits_lost": false,
             });
             let view = complete_cluster(&[change, ("events", Some(json!([event])))]);

@@ -15,7 +15,7 @@ use std::process::Command;
 /// `psql`
 #[derive(Clone, Debug, clap::Args)]
 pub struct PsqlArguments {
-    /// Name of the cluster [default: scope of the configuration]
+    /// Name of the cluster, not of the database [default: scope of the configuration]
     cluster_name: Option<String>,
     /// A member with this role [default: leader]
     #[arg(short = 'r', long, value_enum, conflicts_with = "member")]
@@ -32,7 +32,7 @@ pub struct PsqlArguments {
     /// Run this command, and exit
     #[arg(short = 'c', long, value_name = "SQL")]
     command: Vec<String>,
-    /// Further options of psql
+    /// Further options of psql. Root runs it as postgres, so give a script on standard input
     #[arg(last = true, value_name = "OPTION")]
     options: Vec<std::ffi::OsString>,
 }
@@ -107,6 +107,6 @@ fn lend(psql: &mut Command, target: &ConnectTarget, server: &ServerAddress) -> s
     let mut file = std::fs::File::from(memfd_create("pgpass", MemfdFlags::empty())?);
     fchmod(&file, Mode::RUSR)?;
     file.write_all(lines.as_bytes())?;
-    psql.env("PGPASSFILE", format!("/proc/self/fd/{}", file.into_raw_fd()));
+    psql.env_remove("PGPASSWORD").env("PGPASSFILE", format!("/proc/self/fd/{}", file.into_raw_fd()));
     Ok(())
 }

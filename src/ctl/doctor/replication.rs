@@ -30,7 +30,9 @@ pub fn check_cluster(view: &ClusterView) -> Vec<Finding> {
             findings.push(Finding::error(Check::Replication, "cluster", why, advice));
         }
         Ok(leader) => {
-            for (name, what) in streaming_problems_by_name(view) {
+            for (name, what) in
+                streaming_problems_by_name(view).into_iter().filter(|it| !view.is_gone(it.0))
+            {
                 findings.push(warning(
                     what,
                     &format!("hathi ctl explain {} shows why", shell_word(name)),

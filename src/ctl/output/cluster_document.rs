@@ -30,6 +30,12 @@ pub fn api_document(name: &str, view: &ClusterView) -> ClusterDocument {
 /// As [`api_document`], for people: a member that has lost its record keeps its place.
 pub fn shown_document(name: &str, view: &ClusterView) -> ClusterDocument {
     let mut document = api_document(name, view);
+    // An agent that stops sets tags of its own.
+    document
+        .members
+        .iter_mut()
+        .filter(|it| view.is_gone(&it.name.as_str().into()))
+        .for_each(|it| it.tags = Default::default());
     for gone in members_without_record(view) {
         let place = document.members.partition_point(|member| member.name < gone.name);
         document.members.insert(place, gone);

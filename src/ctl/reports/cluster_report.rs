@@ -18,6 +18,8 @@ use std::time::Duration;
 pub enum Questions {
     /// The status that the agent has in memory, for which it waits neither for PostgreSQL nor for a check.
     Problems(Duration),
+    /// The same, but a new status of the leader.
+    Writes(Duration),
     /// A new status, and the decisions.
     Decisions(Option<Duration>),
     /// A new status with the diagnostics, and the health checks.
@@ -110,7 +112,10 @@ async fn ask(
     questions: Questions,
 ) -> MemberReport {
     let (path, limit) = match questions {
-        Questions::Problems(limit) => ("health", Some(limit)),
+        Questions::Writes(limit) if view.leader_name() == Some(&member.name) => {
+            ("patroni", Some(limit))
+        }
+        Questions::Problems(limit) | Questions::Writes(limit) => ("health", Some(limit)),
         Questions::Decisions(limit) => ("patroni", limit),
         Questions::Diagnostics => (DIAGNOSTICS_PATH, None),
     };

@@ -135,7 +135,8 @@ impl Cause {
                 )
             }
             Self::NoSynchronousStandby(primary) => format!(
-                "add a standby that may be synchronous for {primary}, or turn synchronous_mode_strict off"
+                "start a standby that is down, or add a standby that may be synchronous for {primary}; as a last \
+                 resort, turn synchronous_mode_strict off"
             ),
             Self::UnfitLeader(member, _) | Self::UnfitCandidate(member, _) => {
                 format!("follow the advice of the problems of {member}")

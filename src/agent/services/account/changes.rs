@@ -116,9 +116,15 @@ impl Changes {
                 entries.extend(of_cluster(&before, view, now));
             }
         }
-        let kinds = Some((leads, Vec::from_iter(snapshot.problems.iter().map(|it| it.kind))));
+        // A member that is gone has entries of its own.
+        let is_told = |kind| {
+            kind == ProblemKind::MemberGone
+                || kind == ProblemKind::DcsVoters && view.store.is_some()
+        };
+        let problems = snapshot.problems.iter().filter(|it| !is_told(it.kind));
+        let kinds = Some((leads, Vec::from_iter(problems.clone().map(|it| it.kind))));
         let is_new = std::mem::replace(&mut self.problems, kinds) != self.problems;
-        let all = || Problems { at: now, me: me.clone(), leads, all: snapshot.problems.clone() };
+        let all = || Problems { at: now, me: me.clone(), leads, all: problems.cloned().collect() };
         (entries, is_new.then(all))
     }
 
@@ -131,8 +137,9 @@ impl Changes {
     ) -> Option<ClusterEvent> {
         let (me, pg, task) = (&snapshot.settings.me, &snapshot.postgres, snapshot.status.task);
         let before = std::mem::replace(&mut self.activity, (pg.state, task));
-        let has_crashed = pg.state == State::Crashed && before.0 == State::Running
-            || alarm == Some(Alarm::Crash) && task.is_none() && pg.alive;
+        let has_crashed =
+            pg.state == State::Crashed && before.0 == State::Running && !snapshot.settings.pause
+                || alarm == Some(Alarm::Crash) && task.is_none() && pg.alive;
         let (kind, what) = match task.filter(|_| task != before.1) {
             Some("reinitialize") => {
                 (EventKind::Member, format!("{me} began a new copy of the data"))
@@ -166,7 +173,10 @@ fn of_cluster(before: &ClusterView, view: &ClusterView, now: DateTime<Utc>) -> V
             (true, false) => "the cluster was resumed".to_owned(),
             (false, _) => shorten(&format!("the configuration was changed: {}", keys.join(", "))),
         };
-        entries.push(ClusterEvent::new(now, EventKind::Configuration, what));
+        let is_automatic = keys.iter().any(|it| it == "automatic_strict_mode") && keys.len() <= 2;
+        let why = is_automatic.then(|| "strict mode follows the number of standbys".to_owned());
+        entries
+            .push(ClusterEvent { why, ..ClusterEvent::new(now, EventKind::Configuration, what) });
     }
     // A standby cluster has no writes to stop.
     if let Some(old) = before.leader_name().filter(|old| Some(*old) != view.leader_name())
@@ -243,13 +253,17 @@ fn of_backup(result: &BackupResult) -> ClusterEvent {
     let name = result.backup.as_ref().map(|name| format!(" ({name})")).unwrap_or_default();
     let end = if failure.is_some() { "failed" } else { "succeeded" };
     let what = format!("a {}{name} on {} {end}", run.noun(), run.member);
-    let reason = (!run.is_verification()).then(|| run.reason.as_str().to_owned());
+    let (kind, reason) = if run.is_verification() {
+        (EventKind::Verification, None)
+    } else {
+        (EventKind::Backup, Some(run.reason.as_str().to_owned()))
+    };
     ClusterEvent {
         why: failure.as_deref().map(shorten).or(reason),
         ended_at: seconds.and_then(|it| {
             run.started.checked_add_signed(TimeDelta::try_seconds(it.try_into().ok()?)?)
         }),
-        ..about(&run.member, run.started, EventKind::Backup, what)
+        ..about(&run.member, run.started, kind, what)
     }
 }
 
@@ -368,14 +382,16 @@ mod tests {
                 .apply(&mut events);
             Vec::from_iter(events.iter().map(ClusterEvent::text))
         };
-        let (both, lasts) =
-            ([ProblemKind::DiskSpace, ProblemKind::Backup], "problem disk_space of a; it lasts");
+        let (both, lasts) = (
+            [ProblemKind::DiskSpace, ProblemKind::Backup],
+            "problem disk_space of a; not over yet",
+        );
         assert_eq!(see(0, false, &both), [lasts]);
         assert_eq!(see(10, false, &[]), ["problem disk_space of a; ended after 10 s"]);
-        assert_eq!(see(20, true, &both), [lasts, "problem backup of the cluster; it lasts"]);
+        assert_eq!(see(20, true, &both), [lasts, "problem backup of the cluster; not over yet"]);
         let ended = [
             "problem disk_space of a; ended after 30 s",
-            "problem backup of the cluster; it lasts",
+            "problem backup of the cluster; not over yet",
         ];
         assert_eq!(see(30, false, &[]), ended);
         assert_eq!(see(100, false, &both)[2], lasts);

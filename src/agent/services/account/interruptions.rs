@@ -131,6 +131,9 @@ fn find_onset(
         (at, describe_stop(snapshot, is_ending))
     } else if let Some(at) = lease_end.filter(|_| is_down) {
         (at, (EventKind::Interruption, format!("{me} was fenced"), Some("its lease had ended")))
+    } else if is_down && snapshot.settings.pause && alarm != Some(Alarm::Crash) {
+        // In a pause the operator may use pg_ctl.
+        (now, (EventKind::Restart, format!("PostgreSQL ended on {me}"), Some("during a pause")))
     } else if is_down && !pg.alive {
         (now, crashed("the postmaster has ended without a request"))
     } else if is_down || matches!(alarm, Some(Alarm::Crash | Alarm::Stall(StallCause::Crash, _))) {

@@ -14,7 +14,7 @@ use chrono::Utc;
 use hathi_api::Snapshot;
 use hathi_dcs::{DcsError, Deadline, Lsn, boottime};
 use hathi_ha::confirmed_position;
-use hathi_model::event_log::{self, ClusterEvent};
+use hathi_model::event_log::{self, ClusterEvent, EventKind};
 use hathi_model::heartbeat::WalSample;
 use hathi_model::observation::SynchronousCommit;
 use interruptions::{Alarm, Interruptions};
@@ -74,7 +74,17 @@ impl Account {
     }
 
     fn add(&self, entries: impl IntoIterator<Item = ClusterEvent>) {
-        entries.into_iter().for_each(|entry| self.note(Note::Entry(Box::new(entry))));
+        for entry in entries {
+            let is_failure = matches!(
+                entry.kind,
+                EventKind::Failover | EventKind::Crash | EventKind::Interruption
+            );
+            // A request has no text.
+            if is_failure && !entry.what.is_empty() {
+                tracing::warn!("{}", entry.text());
+            }
+            self.note(Note::Entry(Box::new(entry)));
+        }
     }
 
     fn note(&self, note: Note) {

@@ -307,7 +307,9 @@ fn stored_events(view: &ClusterView) -> Vec<TopEvent> {
             .is_none_or(|first| at < first.at)
             .then(|| TopEvent::new(at.into(), text, true))
     };
-    let listed = events.iter().map(|it| TopEvent::new(it.at.into(), events::describe(it), true));
+    // Of two entries with the same time, the later one comes first.
+    let listed =
+        events.iter().rev().map(|it| TopEvent::new(it.at.into(), events::describe(it), true));
     listed.chain(view.history.promotions().iter().filter_map(of_history)).collect()
 }
 

@@ -135,7 +135,7 @@ async fn an_application_gets_its_database_and_an_operator_types_no_password() {
     let _agents = [0, 1].map(|n| {
         Process::start(machines.shell(n, "hathi hathi-main.yml"), &machines.home(n).join("log"))
     });
-    machines.wait_for_output("wait all-streaming", "all replicas stream").await;
+    machines.wait_for_output("wait all-streaming", "all standbys stream").await;
     let ctl = |n, words: &str| machines.run(n, &format!("hathi ctl -c hathi-main.yml {words}"), "");
     let as_owner = |name: &str, sql: &str| {
         machines.run(0, &format!("psql -wXAtq \"$(cat hathi-main.{name}.url)\" -c '{sql}'"), "")
