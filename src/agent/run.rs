@@ -141,7 +141,7 @@ pub async fn run(
     let keeper = hathi_ha::run_keeper(ports.clone(), lease.clone(), events.clone());
     let keeper = start_lease_keeper(tasks.report_panic("lease keeper", keeper))?;
     let replacement_task = start_member_tasks(&agent, signals, replace_requests);
-    let account = Account::start(&agent.checks, tasks);
+    let account = Account::start(&agent.checks, tasks, !observation.alive);
     hathi_process::priority::raise_threads_except(BLOCKING_THREAD_NAME);
     report_readiness(&agent);
 

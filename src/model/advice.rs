@@ -128,13 +128,18 @@ pub const RACE_REFUSED: &str = "following a different leader because";
 /// The end of the problem `commit_wait` if the cause holds up every commit, and not only those of some sessions.
 pub const NO_COMMIT_PASSES: &str = "; no commit passes";
 
+/// Words of Patroni's status lines, which the log keeps, each with ours.
+const PATRONIS_WORDS: [(&str, &str); 3] = [
+    ("a secondary", "a standby"),
+    ("DCS is not accessible", "the store does not answer"),
+    ("leader lock in DCS", "leader lock in the store"),
+];
+
 /// Rewords a text that quotes a status line, so that it does not speak of a leader where there is none, and has our
 /// words in place of Patroni's.
 pub fn reword(text: &str) -> String {
-    text.replace(RACE_REFUSED, "not running for leader because")
-        .replace("a secondary", "a standby")
-        .replace("DCS is not accessible", "the store does not answer")
-        .replace("leader lock in DCS", "leader lock in the store")
+    let text = text.replace(RACE_REFUSED, "not running for leader because");
+    PATRONIS_WORDS.iter().fold(text, |text, (theirs, ours)| text.replace(theirs, ours))
 }
 
 /// Returns what a standby does that waits for this `recovery_min_apply_delay`, as a predicate.

@@ -152,10 +152,12 @@ pub fn events_of(view: &ClusterView) -> Vec<ClusterEvent> {
     all.filter(|event| !event.is_request()).collect()
 }
 
-/// Returns the newest entry that has stopped writes, unless it is older than a day.
+/// Returns the newest entry of the last day that may have lost commits, or else the newest that has stopped writes.
 pub fn last_interruption(events: &[ClusterEvent], now: DateTime<Utc>) -> Option<&ClusterEvent> {
-    let last = events.iter().rfind(|event| event.writes_stopped_ms.is_some());
-    last.filter(|event| now - event.at < TimeDelta::days(1))
+    let recent =
+        || events.iter().filter(|it| now - it.ended_at.unwrap_or(it.at) < TimeDelta::days(1));
+    let loss = recent().rfind(|it| it.commits_lost == Some(true));
+    loss.or_else(|| recent().rfind(|it| it.writes_stopped_ms.is_some()))
 }
 
 /// Returns the value of the record for these entries, within its bounds. The kind that has the most entries gives up its
@@ -204,6 +206,9 @@ mod tests {
         let events = [died];
         assert!(last_interruption(&events, tomorrow.to_utc()).is_some());
         assert!(last_interruption(&events, at("2027-01-09T11:00:00Z").to_utc()).is_none());
+        let [died] = events;
+        let events = [ClusterEvent { commits_lost: Some(true), ..died.clone() }, died];
+        assert_eq!(last_interruption(&events, tomorrow.to_utc()), events.first());
         for (ms, text) in [(0, "0.1 s"), (949, "0.9 s"), (950, "1 s"), (170_000, "3 min")] {
             assert_eq!(describe_ms(ms), text);
         }

@@ -158,6 +158,7 @@ pub(crate) fn changes_to_remove(record: &str) -> Changes {
         "initialize" => &["initialize", BOOTSTRAP_ANNOTATION],
         "config" => &["config"],
         "operation" => &[OPERATION_ANNOTATION],
+        "events" => &[EVENTS_ANNOTATION],
         "history" => &["history"],
         "failsafe" => &["failsafe"],
         _ => &[],

@@ -415,11 +415,8 @@ impl KvStore for RaftClient {
             let each = reports
                 .iter()
                 .filter_map(|(addr, report)| Some(format!("{addr}: {}", report.as_ref().err()?)));
-            return Err(DcsError::unreachable(
-                DcsError::EMBEDDED,
-                0,
-                each.collect::<Vec<_>>().join("; "),
-            ));
+            let why = Vec::from_iter(each).join("; ");
+            return Err(DcsError::unreachable(DcsError::EMBEDDED, 0, why));
         };
         let others = known
             .into_iter()
@@ -454,11 +451,7 @@ impl KvStore for RaftClient {
                 ..ServerStatus::default()
             },
             Some(Err(why)) => ServerStatus { server, error: Some(why), ..ServerStatus::default() },
-            None => ServerStatus {
-                server,
-                error: Some("it was not asked".to_owned()),
-                ..ServerStatus::default()
-            },
+            None => ServerStatus { server, error: Some("not asked".into()), ..Default::default() },
         };
         Ok(servers.into_iter().map(status).collect())
     }

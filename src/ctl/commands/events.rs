@@ -3,6 +3,7 @@
 use crate::connection::Context;
 use crate::outcome::{CtlError, Outcome};
 use crate::output::{Column, Format, Table};
+use crate::reports::roll_call;
 use chrono::Local;
 use hathi_model::event_log::{ClusterEvent, events_of};
 use serde_json::{Value, json};
@@ -34,10 +35,21 @@ pub struct EventsArguments {
 
 /// Runs the command. With Citus it shows all groups in one list, unless one is named.
 pub async fn run(context: &Context<'_>, arguments: &EventsArguments) -> Result<Outcome, CtlError> {
-    let cluster = super::connect(context, arguments.cluster_name.as_deref()).await?;
-    let groups = cluster.load_groups().await?;
+    let name = context.cluster_name(arguments.cluster_name.as_deref())?;
+    let views = match roll_call::load_groups(context, &name).await {
+        Ok(groups) => groups.views,
+        Err(error @ CtlError::NoStore(_)) => {
+            let copy = roll_call::last_known_view(context, &name).await;
+            let copy = copy.filter(|it| it.events.is_some()).ok_or(error)?;
+            context
+                .console
+                .warn("the store does not answer, so this is the last list that a member has");
+            vec![(None, copy)]
+        }
+        Err(error) => return Err(error),
+    };
     let mut events = Vec::new();
-    for (group, view) in &groups.views {
+    for (group, view) in &views {
         events.extend(events_of(view).into_iter().map(|event| (*group, event)));
     }
     events.sort_by_key(|(_, event)| event.at);
@@ -52,7 +64,7 @@ pub async fn run(context: &Context<'_>, arguments: &EventsArguments) -> Result<O
     }
     let console = context.console;
     if arguments.format != Format::Pretty {
-        let group = groups.views.iter().any(|(group, _)| group.is_some()).then_some("group");
+        let group = views.iter().any(|(group, _)| group.is_some()).then_some("group");
         let fields = Vec::from_iter(FIELDS.into_iter().chain(group));
         let row =
             |document: &Value| Vec::from_iter(fields.iter().map(|field| document[field].clone()));
@@ -61,7 +73,7 @@ pub async fn run(context: &Context<'_>, arguments: &EventsArguments) -> Result<O
             Table { columns, rows: documents.iter().map(row).collect(), ..Table::default() };
         table.print(console, arguments.format);
     } else if !console.is_json() {
-        let none = format!("The store has no events of {}", cluster.label());
+        let none = "The store has no events of this cluster".to_owned();
         console.print_line(if lines.is_empty() { none } else { lines.join("\n") });
     }
     console.set_json_field("events", documents);

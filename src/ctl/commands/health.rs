@@ -80,9 +80,7 @@ async fn examine_all(
     name: Option<&str>,
 ) -> Result<(Groups, Vec<Verdict>), CtlError> {
     let name = context.cluster_name(name)?;
-    let read = || {
-        roll_call::read(context, &name, async { context.connect(&name).await?.load_groups().await })
-    };
+    let read = || roll_call::load_groups(context, &name);
     let judge = async |groups: Groups| {
         let verdicts = join_all(groups.views.iter().map(|(_, view)| examine(context, view))).await;
         (groups, verdicts)

@@ -1,9 +1,11 @@
 //! Replaces this process with psql, connected to a member.
 
-use crate::connection::{Context, MemberLogin};
+use crate::connection::{Cluster, Context, MemberLogin};
 use crate::operations::selection::{self, RoleFilter};
 use crate::outcome::{CtlError, Outcome};
-use hathi_dcs::State;
+use crate::reports::roll_call;
+use hathi_config::DcsSection;
+use hathi_dcs::{MemberName, State};
 use hathi_pgclient::conninfo::{ServerAddress, passfile};
 use hathi_pgclient::session::ConnectTarget;
 use rustix::fs::{MemfdFlags, Mode, fchmod, memfd_create};
@@ -42,22 +44,25 @@ pub async fn run(context: &Context<'_>, arguments: &PsqlArguments) -> Result<Out
     if context.console.is_json() {
         return Err(CtlError::Usage("psql prints no JSON; use `query` for --json".into()));
     }
+    // The embedded store has only one cluster, and psql itself takes a database here.
+    if let Some(name) = arguments
+        .cluster_name
+        .as_ref()
+        .filter(|it| context.config.scope.as_ref().is_some_and(|own| own != *it))
+        && matches!(context.config.dcs, Some(DcsSection::Raft(_)))
+    {
+        return Err(CtlError::Usage(format!(
+            "{name} is not this cluster; for a database, use -d {name}"
+        )));
+    }
     let cluster = super::connect(context, arguments.cluster_name.as_deref()).await?;
-    let (groups, login) = (cluster.load_groups().await?, MemberLogin::load(context, &cluster));
-    let members = selection::candidates(&groups, arguments.role, arguments.member.as_deref())?;
-    let servers = members
-        .into_iter()
-        .filter_map(|it| Some((it, ServerAddress::from_url(it.data.conn_url.as_deref()?)?)));
-    // The record of another member may have outlived its machine.
-    let best = servers.min_by_key(|(member, server)| {
-        let is_own = login.as_ref().is_some_and(|it| it.is_own(server));
-        (member.data.state != Some(State::Running), !is_own)
-    });
-    let Some((member, mut server)) = best else {
-        let role = arguments.role.unwrap_or(RoleFilter::Leader).name();
-        let wanted = arguments.member.as_ref().map_or(role, |name| format!("member {name}"));
-        let name = &cluster.name;
-        return Err(CtlError::refused(format!("cluster {name} has no {wanted} to connect to")));
+    let login = MemberLogin::load(context, &cluster);
+    let (member, mut server) = match &login {
+        // This needs no store.
+        Some(own) if arguments.member.as_deref() == Some(own.settings.name.as_str()) => {
+            (own.settings.name.clone(), own.address.clone())
+        }
+        login => choose(context, &cluster, arguments, login.as_ref()).await?,
     };
     let program = login.as_ref().map(|it| it.settings.binary("psql")).filter(|it| it.exists());
     let mut psql = Command::new(program.unwrap_or("psql".into()));
@@ -80,8 +85,7 @@ pub async fn run(context: &Context<'_>, arguments: &PsqlArguments) -> Result<Out
                 .filter_map(|(name, key)| Some((name, target.login.options.remove(key)?))),
         ),
         None if is_lent => context.console.print_notice(format!(
-            "{0} does not get the password of this machine's file, because no TLS verifies it; on {0} it would.",
-            member.name
+            "{member} does not get the password of this machine's file, because no TLS verifies it; on {member} it would."
         )),
         None => {}
     }
@@ -91,10 +95,33 @@ pub async fn run(context: &Context<'_>, arguments: &PsqlArguments) -> Result<Out
     psql.args(arguments.dbname.iter().flat_map(|it| ["-d", it]));
     psql.args(arguments.command.iter().flat_map(|it| ["-c", it])).args(&arguments.options);
     if std::io::stdin().is_terminal() && arguments.command.is_empty() {
-        context.console.print_notice(format!("Connecting to {} of {}.", member.name, cluster.name));
+        context.console.print_notice(format!("Connecting to {member} of {}.", cluster.name));
     }
     let why = psql.exec();
     Err(CtlError::refused(format!("psql does not start: {why}; install PostgreSQL's client")))
+}
+
+/// Returns the member that the options ask for, and its server. Of several, that of this machine is preferred.
+async fn choose(
+    context: &Context<'_>,
+    cluster: &Cluster,
+    arguments: &PsqlArguments,
+    login: Option<&MemberLogin>,
+) -> Result<(MemberName, ServerAddress), CtlError> {
+    let groups = roll_call::read(context, &cluster.name, cluster.load_groups()).await?;
+    let members = selection::candidates(&groups, arguments.role, arguments.member.as_deref())?;
+    let servers = members
+        .into_iter()
+        .filter_map(|it| Some((it, ServerAddress::from_url(it.data.conn_url.as_deref()?)?)));
+    // The record of another member may have outlived its machine.
+    let best = servers.min_by_key(|(member, server)| {
+        (member.data.state != Some(State::Running), !login.is_some_and(|it| it.is_own(server)))
+    });
+    best.map(|(member, server)| (member.name.clone(), server)).ok_or_else(|| {
+        let role = arguments.role.unwrap_or(RoleFilter::Leader).name();
+        let wanted = arguments.member.as_ref().map_or(role, |name| format!("member {name}"));
+        CtlError::refused(format!("cluster {} has no {wanted} to connect to", cluster.name))
+    })
 }
 
 /// Gives psql this login. The password is in a file in memory, whose line names the server: unlike `PGPASSWORD`, it does
@@ -107,6 +134,7 @@ fn lend(psql: &mut Command, target: &ConnectTarget, server: &ServerAddress) -> s
     let mut file = std::fs::File::from(memfd_create("pgpass", MemfdFlags::empty())?);
     fchmod(&file, Mode::RUSR)?;
     file.write_all(lines.as_bytes())?;
-    psql.env_remove("PGPASSWORD").env("PGPASSFILE", format!("/proc/self/fd/{}", file.into_raw_fd()));
+    psql.env_remove("PGPASSWORD")
+        .env("PGPASSFILE", format!("/proc/self/fd/{}", file.into_raw_fd()));
     Ok(())
 }

@@ -11,6 +11,7 @@ use crate::operations::wait::Wait;
 use crate::outcome::{CtlError, Outcome};
 use hathi_config::{DcsSection, RaftSection, Secret};
 use hathi_dcs::{ClusterView, Deadline, Scope, StoreServer};
+use hathi_model::event_log::{ClusterEvent, EventKind};
 use hathi_secret::channel::{Request, Response};
 use hathi_secret::{ClusterSecret, NodeFile, Rotation, RotationKind, RotationStep};
 use std::time::Duration;
@@ -132,6 +133,9 @@ async fn rotate(
         "the cluster keeps working; to finish, run `{}` on this node again",
         kind.command()
     );
+    // Afterwards the store no longer takes this command's password.
+    let what = format!("the cluster began to get {}", describe(kind));
+    cluster.note(ClusterEvent::new(chrono::Utc::now(), EventKind::Configuration, what)).await;
     let operation = OngoingOperation::new(format!("Interrupted: {advice}."));
     let result = run.take_steps().await;
     operation.finish();

@@ -1,18 +1,19 @@
 //! Runs a program on a temporary copy of the data, as they were at some time.
 
 use super::restore::{new_restore, parse_backup};
-use crate::connection::Context;
+use crate::connection::{Cluster, Context, MemberLogin};
 use crate::console::Console;
 use crate::model::{copy_progress, schedule};
 use crate::operations::wait::Wait;
 use crate::outcome::{CtlError, Outcome};
 use chrono::{DateTime, TimeDelta, Utc};
 use hathi_config::size_text;
-use hathi_dcs::{CopyProgress, Lsn};
+use hathi_dcs::{ClusterView, CopyProgress, Lsn};
 use hathi_model::cluster_history::ClusterHistory;
 use hathi_model::operation::Operations;
 use hathi_model::restore::RestoreTarget;
-use hathi_pgclient::session::operating_system_user;
+use hathi_pgclient::conninfo::ServerAddress;
+use hathi_pgclient::session::{Session, operating_system_user};
 use hathi_postgres::repository::temporary_copy::{CopyDirectory, TemporaryCopy};
 use hathi_postgres::repository::{self, BackupError, Range, Wanted, format_time};
 use hathi_postgres::settings::programs;
@@ -28,6 +29,9 @@ use tokio::process::Command;
 use tokio::signal::unix::{SignalKind, signal};
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(3);
+/// Time limit for WAL that is not archived yet: the default of `archive_timeout`, and some more.
+const ARCHIVE_LIMIT: Duration = Duration::from_secs(75);
+const WAITING: &str = "Waiting until the WAL of that time is archived.";
 
 /// `with-backup`
 #[derive(Clone, Debug, clap::Args)]
@@ -73,9 +77,13 @@ pub async fn run(
     let history = ClusterHistory::of(&restore.map_err(CtlError::refused)?, &view);
     let operations = Operations::of(&view);
     let wanted = Wanted::for_restore(&target, &history, &operations, major);
-    let range = repository::find_range(&repository, &wanted).await?;
-    let archived = view.status.archived.filter(|_| range.backup.system_id == history.system_id);
-    check_reach(&range, time, archived.filter(|_| range.timeline == history.present.timeline))?;
+    let find = async || {
+        let range = repository::find_range(&repository, &wanted).await?;
+        let is_present = range.backup.system_id == history.system_id
+            && range.timeline == history.present.timeline;
+        Ok((range, is_present))
+    };
+    let range = await_range(context, &cluster, &view, time, find).await?;
     let major = range.backup.major;
     let bin_dir = programs::of_major(&live, &operations, major).ok_or_else(|| {
         CtlError::refused(format!("the backup is of PostgreSQL {major}: install that version"))
@@ -112,24 +120,60 @@ pub async fn run(
     Ok(Outcome::Finding(code?.try_into().unwrap_or(u8::MAX)))
 }
 
-/// Refuses a target to which the WAL of the range does not lead. The cluster has `archived` its WAL up to there.
+/// Waits until the archive has the WAL of this time. `find` also tells whether the cluster still adds to the range.
+async fn await_range(
+    context: &Context<'_>,
+    cluster: &Cluster,
+    view: &ClusterView,
+    time: Option<DateTime<Utc>>,
+    find: impl AsyncFn() -> Result<(Range, bool), CtlError>,
+) -> Result<Range, CtlError> {
+    let look = async |wait: &mut Wait| {
+        let (range, is_present) = find().await?;
+        let reaches = check_reach(&range, time, view.status.archived.filter(|_| is_present))?;
+        if !reaches && (!is_present || wait.is_over()) {
+            let until = format_time(range.until);
+            return Err(CtlError::refused(format!(
+                "the archive ends at {until}: name that --time, or an earlier one"
+            )));
+        }
+        if !reaches && wait.is_new(WAITING) {
+            context.console.print_notice(WAITING);
+            end_segment(context, cluster, view).await;
+        }
+        Ok(reaches.then_some(range))
+    };
+    Wait::every(Duration::from_secs(1)).at_most(ARCHIVE_LIMIT).until(look).await
+}
+
+/// Returns whether the WAL of the range leads to the target. The cluster has `archived` its WAL up to there.
+///
+/// # Errors
+/// It never will.
 fn check_reach(
     range: &Range,
     time: Option<DateTime<Utc>>,
     archived: Option<Lsn>,
-) -> Result<(), CtlError> {
-    let until = format_time(range.until);
-    Err(CtlError::refused(match time {
-        Some(time) if time - range.until < TimeDelta::seconds(1) => return Ok(()),
-        _ if range.has_later_wal || range.ends_at_gap(archived) => format!(
-            "the archive {}, so it can restore no time after {until}: name that --time, or an earlier one",
-            range.describe_gap()
-        ),
-        Some(_) => format!(
-            "the archive ends at {until}: name that --time or an earlier one, or try again when later commits are archived"
-        ),
-        None => return Ok(()),
-    }))
+) -> Result<bool, CtlError> {
+    match time {
+        Some(time) if time - range.until < TimeDelta::seconds(1) => Ok(true),
+        _ if range.has_later_wal || range.ends_at_gap(archived) => Err(CtlError::refused(format!(
+            "the archive {}, so it can restore no time after {}: name that --time, or an earlier one",
+            range.describe_gap(),
+            format_time(range.until)
+        ))),
+        time => Ok(time.is_none()),
+    }
+}
+
+/// Has the primary archive its WAL now. If this fails, it does so after `archive_timeout`.
+async fn end_segment(context: &Context<'_>, cluster: &Cluster, view: &ClusterView) -> Option<()> {
+    let primary = ServerAddress::from_url(view.leader_member()?.data.conn_url.as_deref()?)?;
+    let (target, by) = (MemberLogin::load(context, cluster)?.target(&primary)?, cluster.deadline());
+    let session = Session::open(&target, by).await.ok()?;
+    // Without a commit, an idle server would not end its segment.
+    session.run("SELECT pg_catalog.txid_current()", by).await.ok()?;
+    session.run("SELECT pg_catalog.pg_switch_wal()", by).await.ok().map(drop)
 }
 
 /// Returns the operator's command, which finds PostgreSQL's programs in `bin_dir`, and ends with this process.

@@ -142,19 +142,25 @@ impl Cluster {
     /// Tells the list of events who has just asked the DCS itself for an event of this kind. The request stands even if
     /// this fails.
     pub async fn note_request(&self, kind: EventKind) {
-        // A member's REST API notes its clients itself.
-        if self.section.is_none() {
-            return;
-        }
         let wait = match kind {
             EventKind::Restore | EventKind::Upgrade => TimeDelta::days(1),
             EventKind::Configuration => TimeDelta::zero(),
             _ => TimeDelta::seconds(30),
         };
-        let (now, by) = (Utc::now(), members::deadline(self.limit.min(Duration::from_secs(2))));
-        let note = ClusterEvent::request(now, kind, hathi_process::owner::invoker(), wait);
+        self.note(ClusterEvent::request(Utc::now(), kind, String::new(), wait)).await;
+    }
+
+    /// Adds an entry that the operator has asked for to the list of events, if the store takes it.
+    pub async fn note(&self, entry: ClusterEvent) {
+        // A member's REST API notes its clients itself.
+        if self.section.is_none() {
+            return;
+        }
+        let entry = ClusterEvent { asked_by: Some(hathi_process::owner::invoker()), ..entry };
+        let by = members::deadline(self.limit.min(Duration::from_secs(2)));
         let _ =
-            event_log::update(&*self.dcs, now, by, |all| event_log::add(all, note.clone())).await;
+            event_log::update(&*self.dcs, entry.at, by, |all| event_log::add(all, entry.clone()))
+                .await;
     }
 
     /// Changes `/config` by a compare-and-set, again after a conflict with a member's write. An unchanged document

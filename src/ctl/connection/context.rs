@@ -192,7 +192,8 @@ impl<'a> Context<'a> {
             // The member itself says which cluster it belongs to.
             (None, Some(_)) => Ok(String::new()),
             (None, None) => Err(CtlError::Usage(
-                "Missing argument 'CLUSTER_NAME'. Name the cluster, or set scope in the configuration".into(),
+                "Missing argument 'CLUSTER_NAME'. Name the cluster, or set scope in the configuration; on a member, \
+                 run this as root or as postgres".into(),
             )),
         }
     }

@@ -8,7 +8,8 @@ use hathi_postgres::PostgresSettings;
 /// The settings of this machine's member.
 pub struct MemberLogin {
     pub settings: PostgresSettings,
-    own: ServerAddress,
+    /// Its `connect_address`.
+    pub address: ServerAddress,
 }
 
 impl MemberLogin {
@@ -18,12 +19,12 @@ impl MemberLogin {
         let settings = hathi_config::effective(&local, &local.first_dynamic()).0;
         let own = format!("postgres://{}/", local.postgresql.connect_address);
         let settings = PostgresSettings::from_config(&local, &settings);
-        Some(Self { settings, own: ServerAddress::from_url(&own)? })
+        Some(Self { settings, address: ServerAddress::from_url(&own)? })
     }
 
     /// True if the server at this address is that of this machine.
     pub fn is_own(&self, server: &ServerAddress) -> bool {
-        (&server.host, &server.port) == (&self.own.host, &self.own.port)
+        (&server.host, &server.port) == (&self.address.host, &self.address.port)
     }
 
     /// True if an operator who names this user, or none, means the superuser.
@@ -66,7 +67,7 @@ mod tests {
         ] {
             let mut settings = PostgresSettings::new("db1", "main", "/data", 5432);
             settings.superuser.options.insert("sslmode".into(), mode.into());
-            let target = MemberLogin { settings, own: server("db1") }.target(&server(host));
+            let target = MemberLogin { settings, address: server("db1") }.target(&server(host));
             let shown = target.map(|it| {
                 let options = it.login.options.iter();
                 options.fold(it.host, |text, (key, value)| format!("{text} {key}={value}"))

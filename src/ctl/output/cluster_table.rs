@@ -509,8 +509,7 @@ mod tests {
     fn a_member_keeps_its_row_until_it_is_removed() {
         let server = |name, is_witness| json!({"name": name, "address": "h2:2222", "is_witness": is_witness, "gone_since": 1});
         let servers = json!({"servers": [server("p2", false), server("w", true)]});
-        let events =
-            json!([{"at": "2027-01-01T00:00:00Z", "kind": "member", "member": "P2", "what": ""}]);
+        let events = json!([{"at": "2027-01-01T00:00:00Z", "kind": "member", "member": "P2", "what": "P2 joined"}]);
         for (record, rows) in [
             (("store", None), &["p2 gone"][..]),
             (("events", Some(events)), &["P2 gone"]),

@@ -9,6 +9,7 @@ use super::member_status::fetch_known_members;
 use super::reported_problem::SHORT_TIMEOUT;
 use crate::connection::{Context, deadline, describe_servers, is_open};
 use crate::console::escape_controls;
+use crate::model::groups::Groups;
 use crate::outcome::CtlError;
 use futures::FutureExt;
 use futures::future::select_ok;
@@ -26,6 +27,11 @@ const HEAD_START: Duration = Duration::from_millis(300);
 const HEDGE_DELAY: Duration = Duration::from_millis(200);
 /// Time from the start until which an error of the store waits for the answers of the members.
 const REPORT_LIMIT: Duration = Duration::from_millis(1_900);
+
+/// Connects to the store, and reads the cluster as by [`read`].
+pub async fn load_groups(context: &Context<'_>, name: &str) -> Result<Groups, CtlError> {
+    read(context, name, async { context.connect(name).await?.load_groups().await }).await
+}
 
 /// Awaits a read of the cluster with this name.
 ///
@@ -176,7 +182,7 @@ impl RollCall {
 }
 
 /// Returns the members as an agent last knew them: by its copy of the embedded store, or else by its REST API.
-async fn last_known_view(context: &Context<'_>, name: &str) -> Option<ClusterView> {
+pub async fn last_known_view(context: &Context<'_>, name: &str) -> Option<ClusterView> {
     if let (None, Some(DcsSection::Raft(raft))) = (&context.api_url, &context.config.dcs) {
         let read_copy = async |(turn, address): (u32, &Address)| {
             sleep(turn * HEDGE_DELAY).await;

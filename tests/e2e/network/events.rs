@@ -76,6 +76,34 @@ fn a_crash_a_request_and_a_stop_are_on_record() {
     });
 }
 
+/// No member lives to see the beginning. After it the records still show the old leader as running.
+#[test]
+fn a_power_cut_of_all_machines_has_its_whole_length() {
+    on_machines(3, |network| async move {
+        let mut test = NetworkTest::start(network, json!({})).await;
+        for returns_leader in [true, false] {
+            let (old, began) = (test.primary, Instant::now());
+            (0..3).for_each(|node| test.cluster.power_off(node));
+            tokio::time::sleep(8 * SECOND).await;
+            (0..3)
+                .filter(|it| returns_leader || *it != old)
+                .for_each(|it| test.cluster.power_on(it));
+            test.writes(Instant::now()).await;
+            test.primary = test.writers.with_rows(|rows| rows.last().expect("a row").node);
+            let probe = || async {
+                let mut listed = events(&test).await?;
+                listed.retain(|it| it["writes_stopped_ms"].is_u64());
+                let last = listed.last().filter(|it| it["what"].to_string().contains("went down"));
+                compare(Failure::LoseBothStandbys, last.cloned().as_slice(), &gaps(&test, began))
+            };
+            test.cluster.wait("an entry as long as the outage", probe).await;
+            if returns_leader {
+                test.primary = test.ready().await;
+            }
+        }
+    });
+}
+
 #[derive(Clone, Copy, Debug)]
 enum Failure {
     PowerOff,

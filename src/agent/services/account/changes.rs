@@ -235,7 +235,9 @@ fn of_members(before: &ClusterView, view: &ClusterView, now: DateTime<Utc>) -> V
         let was_stopped =
             before.member(name).is_some_and(|it| it.data.state == Some(State::Stopped));
         let why = if was_stopped { "it was stopped" } else { "it does not answer" };
-        entries.push(ClusterEvent { why: Some(why.to_owned()), ..entry(name, "is gone") });
+        let since = view.store.as_ref().and_then(|it| it.server(name.as_str())?.gone_since);
+        let at = since.and_then(DateTime::from_timestamp_secs).unwrap_or(now);
+        entries.push(ClusterEvent { at, why: Some(why.to_owned()), ..entry(name, "is gone") });
     }
     for name in new.difference(&old) {
         let events = events_of(view);

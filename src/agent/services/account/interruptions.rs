@@ -70,6 +70,9 @@ struct Outage {
 pub struct Interruptions {
     last_good: LastGood,
     outage: Option<Outage>,
+    /// The last write of a server that was down when its agent began, until this member has seen a leader at work. The
+    /// records alone do not show one: the embedded store renews all leases at its start.
+    pub down_since: Option<DateTime<Utc>>,
 }
 
 fn wall(at: Millis) -> DateTime<Utc> {
@@ -203,8 +206,12 @@ impl Interruptions {
             });
         }
         if is_led {
-            let open = self.tell();
-            *self = Self { last_good: LastGood::Followed(view.clone()), outage: None };
+            let has_advanced = matches!(&self.last_good, LastGood::Followed(good) if good.status.optime != view.status.optime);
+            let streams =
+                matches!(&snapshot.postgres.server, ServerStatus::Standby(it) if it.streaming);
+            let (open, down_since) =
+                (self.tell(), self.down_since.filter(|_| !has_advanced && !streams));
+            *self = Self { last_good: LastGood::Followed(view.clone()), outage: None, down_since };
             return open;
         }
         let outage = self.outage.as_mut()?;
@@ -291,7 +298,20 @@ impl Interruptions {
                 counts.then(|| ClusterEvent { new_leader: Some(me.clone()), ..entry })
             }
         };
-        *self = Self { last_good: LastGood::Served(end), outage: None };
+        // The cluster may have worked without this member.
+        let last_end =
+            events_of(view).iter().filter(|it| it.stops_writes).filter_map(|it| it.ended_at).max();
+        let entry = match self.down_since.map(|at| at.max(last_end.unwrap_or(at))) {
+            Some(at) => entry.map(|it| ClusterEvent {
+                at,
+                what: "the cluster went down after its last write".to_owned(),
+                why: None,
+                writes_stopped_ms: (wall(end) - at).num_milliseconds().try_into().ok(),
+                ..it
+            }),
+            None => entry,
+        };
+        *self = Self { last_good: LastGood::Served(end), ..Self::default() };
         let lasted = |it: &ClusterEvent| {
             TimeDelta::milliseconds(it.writes_stopped_ms.unwrap_or(0).cast_signed())
         };

@@ -17,6 +17,7 @@ use hathi_ha::confirmed_position;
 use hathi_model::event_log::{self, ClusterEvent, EventKind};
 use hathi_model::heartbeat::WalSample;
 use hathi_model::observation::SynchronousCommit;
+use hathi_postgres::data_dir::atomic_files::list_if_present;
 use interruptions::{Alarm, Interruptions};
 use parking_lot::Mutex;
 use std::sync::Arc;
@@ -55,13 +56,14 @@ pub struct Account {
 }
 
 impl Account {
-    pub fn start(parts: &Arc<Parts>, tasks: &Arc<BackgroundTasks>) -> Arc<Self> {
+    /// `is_down`: PostgreSQL did not run when the agent began.
+    pub fn start(parts: &Arc<Parts>, tasks: &Arc<BackgroundTasks>, is_down: bool) -> Arc<Self> {
         let account = Arc::new(Self {
             parts: parts.clone(),
             state: Mutex::default(),
             has_notes: Notify::new(),
         });
-        tasks.spawn("events", account.clone().watch());
+        tasks.spawn("events", account.clone().watch(is_down));
         tasks.spawn("writer of events", account.clone().write_all());
         account
     }
@@ -95,7 +97,16 @@ impl Account {
         self.has_notes.notify_one();
     }
 
-    async fn watch(self: Arc<Self>) {
+    async fn watch(self: Arc<Self>, is_down: bool) {
+        if is_down {
+            let wal = self.parts.postgres.settings().data_dir.join("pg_wal");
+            let written = hathi_disk::on_disk(move || {
+                let files = list_if_present(&wal)?.into_iter().filter_map(|it| it.metadata().ok());
+                Ok(files.filter(|it| it.is_file()).filter_map(|it| it.modified().ok()).max())
+            });
+            let written = written.await.ok().flatten();
+            self.state.lock().interruptions.down_since = written.map(Into::into);
+        }
         let mut snapshots = self.parts.snapshots.clone();
         let (mut alarm, mut awaited) = (None, None);
         loop {

@@ -243,13 +243,17 @@ mod tests {
         }))
     }
 
+    fn history() -> (&'static str, Option<Value>) {
+        ("history", Some(json!([[1, 5, "x", "2026-11-23T20:36:24+00:00", "p1"]])))
+    }
+
     fn view(lag: u64) -> ClusterView {
         let optime = 90_000_000;
         complete_cluster(&[
             ("status", Some(json!({"optime": optime}))),
             ("members/p2", replica(optime - lag, json!({}))),
             ("members/p3", replica(optime, json!({"replicatefrom": "p2"}))),
-            ("history", Some(json!([[1, 5, "x", "2026-11-23T20:36:24+00:00", "p1"]]))),
+            history(),
         ])
     }
 
@@ -287,8 +291,9 @@ p1     Leader         running            2
     fn a_question_shows_its_plan() {
         let mut state = state();
         let record = json!({"state": "stopped", "role": "replica", "pending_restart": true});
-        let degraded = complete_cluster(&[("members/p3", Some(record))]);
+        let degraded = complete_cluster(&[("members/p3", Some(record)), history()]);
         state.observe(Ok(degraded), Duration::from_secs(155));
+        state.events.iter_mut().for_each(|event| event.at = "11-23 20:36:24".to_owned());
         state.handle_key(TopKey::Down);
         state.handle_key(TopKey::Switchover);
         assert!(drawn(&state, 80, 24).contains("asking the members"));

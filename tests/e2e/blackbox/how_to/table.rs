@@ -75,12 +75,18 @@ async fn a_copy_is_harmless_and_bad_input_is_refused() {
     let said = machines.shows(1, &sum, "\n25\n").await;
     assert!(said.contains("no commit after that time"), "{said}");
 
-    machines.run(1, "sleep 1; install -m 700 /bin/true own").await;
+    // The WAL of this time is not archived yet.
+    machines.sql(1, "INSERT INTO orders VALUES (5)").await;
+    let now = "--time $(sleep 2; date -u +%FT%T.%6N+00:00)";
+    let said =
+        machines.run(1, &format!("{WITH} {now} psql -XAtc 'SELECT sum(n) FROM orders'")).await;
+    assert!(said.ends_with("\n30\n"), "{said}");
+
+    machines.run(1, "install -m 700 /bin/true own").await;
     for (arguments, words) in [
         ("--time noon", "not a valid time"),
         ("--time 2999-01-01", "not in the past"),
         ("--time 2020-01-01", "can restore no time before"),
-        ("--time $(date -u +%FT%T.%6N+00:00)", "the archive ends at"),
         ("--backup none", "has no complete backup none"),
         ("--cluster other", "needs the file of a member of other"),
         ("pg_dumb", "is no program"),
