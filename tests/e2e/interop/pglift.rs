@@ -3,6 +3,7 @@
 use hathi_test_support::ports::free_port;
 use hathi_test_support::process::{self, Process, tail};
 use hathi_test_support::{Agent, Cluster, ClusterOptions, Store, etcd, rest, sql, wait, yaml};
+use rustix::process::Signal;
 use serde_json::{Value, json};
 use std::path::PathBuf;
 use std::process::Command;
@@ -72,6 +73,28 @@ impl Pglift {
         ));
         (pg, api)
     }
+
+    /// Waits until pglift, asked about the member `name`, shows these roles of `one` and `two`.
+    async fn shows_roles(&self, name: &str, expected: [&str; 2]) {
+        let probe = || async {
+            let shown = self.run(&format!("instance get {name} -o json"));
+            let shown: Value = serde_json::from_str(&shown).expect("a document");
+            let members = shown["patroni"]["cluster_members"].as_array().expect("the members");
+            let roles: Vec<_> = members.iter().map(|member| &member["role"]).collect();
+            if roles == expected { Ok(()) } else { Err(shown.to_string()) }
+        };
+        wait::until("both roles", probe).await.unwrap_or_else(|why| panic!("{why}"));
+    }
+
+    /// Kills the agent and the postmaster of a member.
+    fn kill(&self, name: &str) {
+        let agent = format!("run/patroni/15-{name}.pid");
+        for file in [agent, format!("srv/pgsql/15/{name}/data/postmaster.pid")] {
+            let text = std::fs::read_to_string(self.dir.join(file)).expect("a file with a pid");
+            let pid = text.lines().next().and_then(|line| line.parse().ok());
+            process::signal_pid(pid.expect("a pid"), Signal::KILL);
+        }
+    }
 }
 
 async fn wait_for_value(port: u16, query: &str, expected: &str) {
@@ -83,7 +106,7 @@ async fn wait_for_value(port: u16, query: &str, expected: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cluster_is_created_changed_restarted_and_dropped() {
+async fn a_cluster_is_managed_from_its_creation_to_its_end() {
     let options = ClusterOptions::new(Agent::Hathi, Store::Etcd { members: 1 }, crate::hathi());
     let cluster = Cluster::prepare(options).await;
     let pglift = Pglift::install(&cluster);
@@ -92,14 +115,7 @@ async fn a_cluster_is_created_changed_restarted_and_dropped() {
     let (standby, _) = pglift.create("two");
     let is_hathi = rest::get(api, "/decisions").await.expect("an answer").status == 200;
     assert!(is_hathi);
-    let is_synchronous = || async {
-        let shown: Value =
-            serde_json::from_str(&pglift.run("instance get one -o json")).expect("a document");
-        let members = shown["patroni"]["cluster_members"].as_array().expect("the members");
-        let roles: Vec<_> = members.iter().map(|member| &member["role"]).collect();
-        if roles == ["leader", "quorum_standby"] { Ok(()) } else { Err(shown.to_string()) }
-    };
-    wait::until("both roles", is_synchronous).await.unwrap_or_else(|why| panic!("{why}"));
+    pglift.shows_roles("one", ["leader", "quorum_standby"]).await;
 
     pglift.run("pgconf -i one set work_mem=9MB shared_buffers=20MB");
     wait_for_value(primary, "SHOW work_mem", "9MB").await;
@@ -107,8 +123,21 @@ async fn a_cluster_is_created_changed_restarted_and_dropped() {
     wait_for_value(primary, pending, "t").await;
     pglift.run("instance restart one");
     assert_eq!(sql::value(primary, "SHOW shared_buffers").await.as_deref(), Ok("20MB"));
-    sql::query(primary, "CREATE TABLE lifted AS SELECT 7").await.expect("a write");
+    sql::query(primary, "CREATE TABLE lifted AS SELECT 7 AS n").await.expect("a write");
     wait_for_value(standby, "TABLE lifted", "7").await;
+
+    pglift.shows_roles("one", ["leader", "quorum_standby"]).await;
+    let order = json!({"leader": "one", "candidate": "two"});
+    let answer = rest::request("POST", api, "/switchover", Some(&order), wait::PATIENCE).await;
+    assert!(answer.as_ref().is_ok_and(|it| it.status == 200), "{answer:?}");
+    pglift.shows_roles("two", ["quorum_standby", "leader"]).await;
+    sql::query(standby, "UPDATE lifted SET n = 8").await.expect("a write");
+
+    pglift.kill("two");
+    wait_for_value(primary, "SELECT pg_is_in_recovery()", "f").await;
+    assert_eq!(sql::value(primary, "TABLE lifted").await.as_deref(), Ok("8"));
+    pglift.run("instance start two");
+    pglift.shows_roles("one", ["leader", "quorum_standby"]).await;
 
     pglift.run("instance drop two");
     pglift.run("instance drop one");

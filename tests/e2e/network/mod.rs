@@ -20,6 +20,7 @@ mod init;
 mod modes;
 mod network_test;
 mod overload;
+mod patroni_tools;
 mod recipes;
 mod router;
 mod single_faults;
