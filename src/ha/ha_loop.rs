@@ -591,6 +591,7 @@ fn publish_status(
         failsafe_until: lease.failsafe_until(ports.clock.now()),
         decision: entry,
         fitness: assessment.published,
+        standing: loop_state.election.standing,
         cannot_lead: assessment.problem(),
         scheduled_restart: loop_state
             .scheduled_restart

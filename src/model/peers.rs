@@ -34,6 +34,18 @@ impl PeerStatus {
     }
 }
 
+/// How a standby appears in the elections of the members that run Patroni.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Standing {
+    /// As it is.
+    #[default]
+    Candidate,
+    /// It will not lead, and its vote is needed. It claims no priority.
+    Voter,
+    /// It will not lead, and shows the tag `nofailover`.
+    Absent,
+}
+
 /// The identity that a member states in its answer. Older versions of Patroni leave some of it out.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PeerIdentity {

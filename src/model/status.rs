@@ -2,6 +2,7 @@
 
 use crate::decision::{DecisionEntry, Reason};
 use crate::observation::Observation;
+use crate::peers::Standing;
 use crate::problem::Problem;
 use hathi_dcs::{ClusterView, Fitness, Millis, Timeline};
 use serde_json::Value;
@@ -37,6 +38,8 @@ pub struct LoopStatus {
     pub decision: Option<DecisionEntry>,
     /// What this member is fit for, without the reasons of its tags.
     pub fitness: Fitness,
+    /// What the members that run Patroni are told of its last election.
+    pub standing: Standing,
     /// What keeps this member from leading, other than its tags and its data.
     pub cannot_lead: Option<Problem>,
     /// As the member record shows it.

@@ -1,4 +1,4 @@
-//! Real Patroni 4.1.5 and hathi in one cluster, on a real DCS, with clients writing all the time. These tests
+//! Real Patroni 4.1.6 and hathi in one cluster, on a real DCS, with clients writing all the time. These tests
 //! show that a user can move one node at a time, and back.
 
 mod patroni_raft;
@@ -270,6 +270,55 @@ async fn each_takes_over(store: Store) {
     let written = writers.stop().await;
     check::verify(&cluster, &written, &windows).await;
     check::same_rows_everywhere(&cluster).await;
+}
+
+/// Patroni has lost the lock after its promotion, before it wrote `/history`. Our member has more WAL of the timeline
+/// before. So each of the two finds the other one ahead.
+///
+/// Proves INV-33 beside Patroni.
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn patroni_does_not_wait_for_a_member_that_will_not_lead() {
+    let dcs = json!({"synchronous_mode": false, "maximum_lag_on_failover": 1_u64 << 30});
+    let mut cluster = synchronous_cluster_of(&[Agent::Hathi, Agent::Patroni], dcs).await;
+    let key = |name: &str| format!("/service/{}/{name}", hathi_test_support::yaml::SCOPE);
+    let ask_etcd = async |cluster: &Cluster, call: &str, name: &str| {
+        let mut body = json!({"key": BASE64_STANDARD.encode(key(name))});
+        if call == "kv/put" {
+            body["value"] = BASE64_STANDARD.encode("gone").into();
+        }
+        cluster.etcd.as_ref().expect("its etcd").gateway(call, &body).await.expect("etcd answers");
+    };
+    cluster.stop_agent(1).await;
+    cluster.wait("our member leads", || async { cluster.leader().await }).await;
+    for statement in ["CREATE TABLE more ()", "SELECT pg_switch_wal()"] {
+        sql::query(cluster.nodes[0].pg(), statement).await.expect("it writes");
+    }
+    cluster.stop_agent(0).await;
+    cluster.start_agent(1);
+    assert_eq!(cluster.another_leader(0).await, 1, "{}", cluster.report());
+    cluster.stop_agent(1).await;
+    ask_etcd(&cluster, "kv/deleterange", "history").await;
+
+    // A lock in another name keeps the election off until both answer.
+    ask_etcd(&cluster, "kv/put", "leader").await;
+    let mut positions = Vec::new();
+    for node in [0, 1] {
+        cluster.start_agent(node);
+        let position = || async {
+            let status = cluster.get(node, "/patroni").await?.json();
+            let found =
+                status["timeline"].as_u64().zip(status["xlog"]["replayed_location"].as_u64());
+            found.ok_or_else(|| status.to_string())
+        };
+        positions.push(cluster.wait("a standby with a position", position).await);
+    }
+    let (ours, theirs) = (positions[0], positions[1]);
+    assert!(ours.0 < theirs.0 && ours.1 > theirs.1, "{positions:?}\n{}", cluster.report());
+    ask_etcd(&cluster, "kv/deleterange", "leader").await;
+
+    assert_eq!(cluster.another_leader(0).await, 1, "{}", cluster.report());
+    sql::query(cluster.nodes[1].pg(), "CREATE TABLE again ()").await.expect("it writes");
+    cluster.logged(1, "Wal position of").await;
 }
 
 /// The real patronictl restarts and reinitialises hathi members, and schedules restarts and deletes the

@@ -17,7 +17,7 @@ use hathi_model::event::Event;
 use hathi_model::ha_settings::HaSettings;
 use hathi_model::heartbeat::{Heartbeat, HeartbeatEvent, Ping};
 use hathi_model::peers::{
-    FailsafeReply, FailsafeRequest, PeerIdentity, PeerStatus, Probe, Promise,
+    FailsafeReply, FailsafeRequest, PeerIdentity, PeerStatus, Probe, Promise, Standing,
 };
 use hathi_model::ports::{Clock, Configuration, Fence, Peers, Ports, Promises, Publish, Spawn};
 use hathi_model::settings::FastFailoverMode;
@@ -199,6 +199,7 @@ impl World {
             abandoned_timeline: None,
             ineligible: None,
             fitness: Fitness::default(),
+            standing: Standing::Candidate,
             is_diverged: false,
             has_problem: false,
             target_timeline: None,
@@ -350,6 +351,18 @@ impl World {
             ..status
         })
     }
+}
+
+/// The answer as a member of Patroni gets it.
+fn for_patroni(mut answer: Probe, standing: Standing) -> Probe {
+    if let Probe::Answered(status @ PeerStatus { in_recovery: true, .. }) = &mut answer {
+        match standing {
+            Standing::Candidate => {}
+            Standing::Voter => status.failover_priority = status.failover_priority.min(1),
+            Standing::Absent => status.fitness = status.fitness.with([Unfit::Nofailover]),
+        }
+    }
+    answer
 }
 
 /// The answer of the primary of another cluster.
@@ -525,6 +538,7 @@ impl Publish for AgentPorts {
         agent.abandoned_timeline = seen.abandoned_timeline;
         agent.ineligible.clone_from(&seen.ineligible);
         agent.fitness = seen.fitness;
+        agent.standing = seen.standing;
         agent.is_diverged = seen.is_diverged;
         agent.has_problem =
             seen.overdue.is_some() || seen.namesake.is_some() || seen.ineligible.is_some();
@@ -660,6 +674,9 @@ impl Peers for AgentPorts {
                 }
                 let answer = match &world.nodes[to].agent {
                     Some(agent) if agent.frozen => return,
+                    Some(agent) if world.is_patroni(from.node) => {
+                        for_patroni(world.rest_answer(to), agent.standing)
+                    }
                     Some(_) => world.rest_answer(to),
                     None if world.accidents.has_strangers => stranger(),
                     None => Probe::Unreachable("connection refused".into()),

@@ -112,35 +112,26 @@ impl World {
         is_leader_whole || (named.len() - usize::from(has_leader)) as u64 > quorum
     }
 
-    /// A Patroni member waits for any peer with a larger LSN, on whatever timeline. Our member waits for a Patroni member on a
-    /// later timeline, which may in turn wait for ours.
+    /// A Patroni member waits for another one with a larger LSN, on whatever timeline. Our member waits for a Patroni member on
+    /// a later timeline. None of our members that will not lead is a reason for Patroni to wait.
     fn is_held_by_patroni(&self, node: usize, tip: Tip) -> bool {
         let place = |tip: Tip| (self.wal.timeline(tip), tip.lsn);
-        let mut rivals = self.other_tips(node).filter(|(peer, _)| !self.nodes[*peer].nofailover);
-        // Patroni reserves no timeline. If it has stopped before it wrote `/history`, our members distrust that
-        // timeline, and Patroni may wait for them.
-        let is_distrusted = |it: usize| {
-            !self.is_patroni(it) && self.usable_tip(it).is_some_and(|it| self.is_unrecorded(it))
-        };
-        if self.watched.last_promoted.is_some_and(|it| self.is_patroni(it))
-            && (0..self.members()).any(is_distrusted)
-        {
-            return true;
-        }
+        let is_rival = |peer: usize| self.is_patroni(peer) && !self.nodes[peer].nofailover;
+        let mut rivals = self.other_tips(node).filter(|(peer, _)| is_rival(*peer));
         if self.is_patroni(node) {
             // It also leaves the lock to a preferred or requested peer, although `/failsafe` excludes that one.
             let is_preferred = |peer: usize| {
                 self.nodes[peer].priority > self.nodes[node].priority
                     || self.is_election_requested()
             };
-            rivals.any(|(peer, theirs)| {
+            return rivals.any(|(peer, theirs)| {
                 theirs.lsn > tip.lsn || self.is_outside_the_map(peer) && is_preferred(peer)
-            })
-        } else {
-            rivals.any(|(peer, theirs)| {
-                self.is_patroni(peer) && !self.lags(theirs) && place(theirs) > place(tip)
-            })
+            });
         }
+        // Patroni reserves no timeline. If it has stopped before it wrote `/history`, our members distrust that timeline.
+        let is_distrusted = self.is_unrecorded(tip)
+            && self.watched.last_promoted.is_some_and(|it| self.is_patroni(it));
+        is_distrusted || rivals.any(|(_, theirs)| !self.lags(theirs) && place(theirs) > place(tip))
     }
 
     /// True if `check_timeline` forbids even a requested failover to the node.

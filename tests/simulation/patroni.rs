@@ -1,4 +1,4 @@
-//! A member that behaves like Patroni 4.1.5. It polls, and it has its
+//! A member that behaves like Patroni 4.1. It polls, and it has its
 //! own rules for elections, the leader lock, release and following, and its own member record. It has no
 //! guard: its watchdog keeps the node from writing after its lease has ended. (INV-36)
 //!
@@ -805,7 +805,7 @@ impl PatroniMember {
             api_url: Some(settings.api_url.clone()),
             state: Some(pg.state),
             role: Some(pg.role),
-            version: Some("4.1.5".to_owned()),
+            version: Some(hathi_model::settings::EMULATED_VERSION.to_owned()),
             tags: settings.tags.clone(),
             ..MemberData::default()
         };
@@ -933,4 +933,22 @@ async fn release(it: &AgentPorts, view: &ClusterView, optime: Option<Lsn>) -> bo
     let retry = Configuration::settings(it).timing.retry_timeout_ms();
     let by = Deadline(it.local_now().plus(retry));
     it.release_leader(status.as_ref(), by).await.is_ok()
+}
+
+/// Proves INV-33 beside Patroni: the mixed clusters among ten times as many seeds as the test `seeds` runs, up to 10,000.
+#[test]
+fn a_mixed_cluster_gets_a_leader() {
+    let is_mixed =
+        |seed: &u64| crate::plan::Case::of(*seed).world(false).lock().unwrap().is_mixed();
+    let count = (crate::number("SIM_SEEDS", 100) * 10).min(10_000);
+    let runs: Vec<_> =
+        (1..=count).filter(is_mixed).map(|it| (it, crate::run_seed(it, false))).collect();
+    for event in [crate::judge::CHOSEN_LEADER, crate::judge::KEPT_DATA, crate::judge::PATRONI_BROKE]
+    {
+        let seeds = runs.iter().filter(|(_, run)| run.counted.contains_key(event));
+        println!("{event}: {:?} of {}", Vec::from_iter(seeds.map(|it| it.0)), runs.len());
+    }
+    let failures =
+        Vec::from_iter(runs.iter().filter_map(|(it, run)| Some((it, run.failed.as_ref()?))));
+    assert!(!runs.is_empty() && failures.is_empty(), "{failures:#?}");
 }

@@ -1,4 +1,4 @@
-//! Failsafe mode of a member that behaves like Patroni 4.1.5.
+//! Failsafe mode of a member that behaves like Patroni 4.1.
 //!
 //! The member keeps the last call for a ttl, and regards the caller as the leader meanwhile. After a restart
 //! it does not remember what it accepted. It also misses a call that arrives between its reading of the DCS

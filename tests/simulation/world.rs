@@ -107,6 +107,7 @@ pub struct Agent {
     /// What its last cycle published of its own data, and whether it reports a problem.
     pub ineligible: Option<String>,
     pub fitness: Fitness,
+    pub standing: hathi_model::peers::Standing,
     pub is_diverged: bool,
     pub has_problem: bool,
     /// `recovery_target_timeline` of the next start.

@@ -31,6 +31,12 @@ impl Caller {
         self.headers.get(http::header::UPGRADE).is_some_and(|offered| offered == protocol)
     }
 
+    /// True if its `User-Agent` begins with this text.
+    pub fn calls_itself(&self, name: &str) -> bool {
+        let agent = self.headers.get(http::header::USER_AGENT);
+        agent.is_some_and(|agent| agent.as_bytes().starts_with(name.as_bytes()))
+    }
+
     /// True if the client runs on this machine.
     pub fn is_local(&self) -> bool {
         self.peer.as_ref().is_some_and(|peer| peer.is_local)

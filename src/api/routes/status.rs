@@ -5,10 +5,14 @@
 //! an old password, but it cannot keep PostgreSQL busy.
 
 use crate::context::ApiContext;
-use crate::render::{response, status_document};
+use crate::render::response;
+use crate::render::response_cache::RenderedResponses;
+use crate::render::status_document::{self, Positions};
 use crate::routes::caller::{Caller, caller};
 use crate::routes::read_request::{ReadRequest, read_requests_under};
+use bytes::Bytes;
 use hathi_dcs::{boottime, is_on};
+use hathi_model::peers::Standing;
 use hathi_rest::python_json;
 use http::{HeaderValue, StatusCode};
 use serde_json::Value;
@@ -16,12 +20,16 @@ use warp::Filter;
 use warp::filters::BoxedFilter;
 use warp::reply::Response;
 
+/// The beginning of Patroni's `User-Agent`.
+const PATRONI: &str = "Patroni/";
+
 pub fn routes(context: &ApiContext) -> BoxedFilter<(Response,)> {
     let context = context.clone();
     read_requests_under("patroni")
         .and(from_member())
         .then(move |request: ReadRequest, member: Option<Caller>| {
             let context = context.clone();
+            let is_patroni = member.as_ref().is_some_and(|it| it.calls_itself(PATRONI));
             async move {
                 let rendered = match member {
                     Some(member) => {
@@ -38,6 +46,8 @@ pub fn routes(context: &ApiContext) -> BoxedFilter<(Response,)> {
                     let mut document = status_document::render(snapshot, &rendered.pg_status, now);
                     document.diagnostics = Some(status_document::diagnostics(snapshot, now));
                     python_json::text(&document).into()
+                } else if is_patroni {
+                    for_patroni(&rendered)
                 } else {
                     rendered.document.clone()
                 };
@@ -48,11 +58,30 @@ pub fn routes(context: &ApiContext) -> BoxedFilter<(Response,)> {
         .boxed()
 }
 
+/// Returns the document with the tags by which Patroni learns that this standby will not lead. hathi's members would
+/// lose its vote by them, and know its reasons anyway.
+fn for_patroni(rendered: &RenderedResponses) -> Bytes {
+    let snapshot = &rendered.snapshot;
+    let is_standby = matches!(rendered.pg_status.positions, Positions::Standby { .. });
+    let (tag, value) = match snapshot.status.standing {
+        Standing::Absent if is_standby => ("nofailover", Value::from(true)),
+        Standing::Voter if snapshot.settings.failover_priority > 1 => {
+            ("failover_priority", Value::from(1))
+        }
+        Standing::Absent | Standing::Voter | Standing::Candidate => {
+            return rendered.document.clone();
+        }
+    };
+    let mut document = status_document::render(snapshot, &rendered.pg_status, boottime());
+    document.tags.insert(tag.to_owned(), value);
+    python_json::text(&document).into()
+}
+
 /// Extracts the client if it calls itself a member: Patroni's members and ours do so in `User-Agent`.
 fn from_member() -> BoxedFilter<(Option<Caller>,)> {
     warp::header::value("user-agent")
         .and_then(|agent: HeaderValue| {
-            let is_member = ["Patroni/", "hathi/"]
+            let is_member = [PATRONI, "hathi/"]
                 .iter()
                 .any(|name| agent.as_bytes().starts_with(name.as_bytes()));
             std::future::ready(if is_member { Ok(()) } else { Err(warp::reject::not_found()) })

@@ -86,7 +86,7 @@ async fn a_finished_observation_is_not_reused_as_a_new_one() {
 }
 
 const OUR_MEMBER: &str = "User-Agent: hathi/0.1.0\r\n";
-const THEIR_MEMBER: &str = "User-Agent: Patroni/4.1.5 Python/3.11.2 Linux\r\n";
+const THEIR_MEMBER: &str = "User-Agent: Patroni/4.1.6 Python/3.11.2 Linux\r\n";
 
 /// A member decides by the answer. So it does not get a state from before its request, not even from an observation
 /// that was running at that moment.
@@ -295,4 +295,34 @@ async fn a_silent_postgresql_delays_no_other_request() {
     let answered = tokio::time::timeout(super::WAIT_LIMIT, checks).await;
     answered.expect("no health check waits for PostgreSQL");
     assert_eq!(served.get("/patroni").await.status, 200);
+}
+
+/// Patroni passes over a member with the tag `nofailover` even if it is a primary, and does not count its vote.
+#[tokio::test]
+async fn only_patroni_is_told_that_a_standby_will_not_lead() {
+    use hathi_model::peers::Standing::{Absent, Candidate, Voter};
+    for (snapshot, standing, client, expected) in [
+        (replica(), Absent, THEIR_MEMBER, "true 5"),
+        (replica(), Voter, THEIR_MEMBER, "null 1"),
+        (replica(), Candidate, THEIR_MEMBER, "null 5"),
+        (primary(), Absent, THEIR_MEMBER, "null 5"),
+        (replica(), Absent, OUR_MEMBER, "null 5"),
+    ] {
+        let observation = snapshot.postgres.clone();
+        let snapshot = snapshot.with_status(|it| it.standing = standing).with_settings(|it| {
+            it.failover_priority = 5;
+            it.tags.insert("failover_priority".into(), 5.into());
+        });
+        let mut served = Served::new(snapshot).await;
+        let mut commands = std::mem::replace(&mut served.commands, tokio::sync::mpsc::channel(1).1);
+        let (reply, ()) = tokio::join!(served.ask("GET", "/patroni", client, b""), async {
+            let Some(AgentCommand::FreshStatus { reply }) = commands.recv().await else {
+                panic!("no look")
+            };
+            reply.send(observation).expect("it waits");
+        });
+        let tags = &reply.json()["tags"];
+        let shown = format!("{} {}", tags["nofailover"], tags["failover_priority"]);
+        assert_eq!(shown, expected, "{standing:?} for {client}");
+    }
 }

@@ -4,6 +4,7 @@ use crate::rules::leader_trace::find_leader_trace;
 use crate::rules::race_backoff::{LeaderlessStatus, POSITION_INTERVAL_MS};
 use hathi_dcs::{ClusterView, Lsn, Millis, Version};
 use hathi_model::observation::StandbyStatus;
+use hathi_model::peers::Standing;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
@@ -31,6 +32,8 @@ pub struct ElectionState {
     pub yielded_races: u32,
     /// The longest time between two views since the leader lock was last seen, in milliseconds.
     pub longest_gap_ms: u64,
+    /// What follows from the last election for the members that run Patroni, until there is a leader.
+    pub standing: Standing,
     /// Start of the time without a leader, and whether WAL still arrives.
     leaderless: Option<LeaderlessSince>,
     /// Last time at which this member released the leader lock because it should not lead, for example after a refused
@@ -45,6 +48,9 @@ impl ElectionState {
         let was_led =
             before.is_some_and(|it| find_leader_trace(it, view).is_some() || it.sync != view.sync);
         self.leaderless.take_if(|_| view.leader.is_some() || was_led);
+        if view.leader.is_some() || was_led {
+            self.standing = Standing::Candidate;
+        }
         self.idle_initialize.take_if(|_| view.leader.is_some() || !view.is_bootstrapping());
     }
 

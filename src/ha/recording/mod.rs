@@ -34,7 +34,7 @@ use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
 /// The version of the format, which includes the layout of [`LoopState`]. A replay reads only its own.
-const FORMAT: u32 = 27;
+const FORMAT: u32 = 28;
 
 /// The greatest size of a recording, in bytes. A longer one is dropped, because the memory of the
 /// agent is limited.

@@ -31,6 +31,7 @@ pub mod slot_loss;
 pub mod slots;
 pub mod stall;
 pub mod standby_names;
+pub mod standing;
 pub mod sync;
 pub mod target_timeline;
 pub mod timeline_history;

@@ -2,11 +2,12 @@
 
 use crate::tests::effect::*;
 use crate::tests::harness::{Scenario, TestWorld, replica_at};
-use hathi_dcs::{Fitness, History, Unfit};
+use crate::tests::synchronous::recorded;
+use hathi_dcs::{Fitness, History, Lsn, Timeline, Unfit};
 use hathi_model::observation::ServerStatus;
-use hathi_model::peers::PeerStatus;
+use hathi_model::peers::{PeerStatus, Standing};
 use hathi_model::rule::Rule;
-use hathi_model::settings::ConfigSource;
+use hathi_model::settings::{ConfigSource, SynchronousMode};
 
 fn published(scene: &Scenario) -> Fitness {
     scene.loop_state.published_record.as_ref().expect("a record").0.unfit
@@ -86,5 +87,81 @@ fn a_second_cycle_must_confirm_a_loss_of_wal() {
         let came = scene.cycle();
         assert!(came.fired(Rule::IneligibleData), "{came:?}");
         assert_eq!(published(&scene).has(Unfit::Ineligible), is_published);
+    }
+}
+
+/// c runs Patroni, and is at 999 unless the case says otherwise.
+#[test]
+fn patroni_is_told_when_it_would_wait_in_vain() {
+    use Standing::{Absent, Candidate, Voter};
+    fn unguarded(it: &mut TestWorld) {
+        it.broken_fence = Some("gone".into());
+    }
+    fn in_quorum(it: &mut TestWorld, theirs: u64) {
+        it.settings.synchronous.mode = SynchronousMode::Quorum;
+        it.view.sync = Some(recorded("b", &["a", "c"], 1, 7));
+        it.view.members[2].data.xlog_location = Some(Lsn(theirs));
+    }
+    fn promoted_once(it: &mut TestWorld) {
+        it.probes.insert("c", PeerStatus { timeline: Some(Timeline(2)), ..replica_at(999) });
+        it.view.members[2].data.timeline = Some(Timeline(2));
+    }
+    type Case = fn(&mut TestWorld);
+    let cases: [(&str, Case, Standing); 8] = [
+        ("unfit", unguarded, Absent),
+        ("c lost the lock after its promotion", promoted_once, Absent),
+        (
+            "the newer timeline may not lead",
+            |it| {
+                promoted_once(it);
+                it.view.members[2].data.tags.insert("nofailover".into(), true.into());
+            },
+            Candidate,
+        ),
+        (
+            "too few votes",
+            |it| {
+                in_quorum(it, 999);
+                it.probes.clear();
+            },
+            Candidate,
+        ),
+        (
+            "c needs the vote",
+            |it| {
+                in_quorum(it, 1000);
+                unguarded(it);
+            },
+            Voter,
+        ),
+        (
+            "c would not get the vote",
+            |it| {
+                in_quorum(it, 999);
+                unguarded(it);
+            },
+            Absent,
+        ),
+        (
+            "ineligible data cast no vote",
+            |it| {
+                in_quorum(it, 1000);
+                it.pg.storage.missing_tablespace = Some("/space".into());
+            },
+            Absent,
+        ),
+        ("c is ahead", |it| it.probes.extend([("c", replica_at(1001))]), Candidate),
+    ];
+    for (what, case, expected) in cases {
+        let mut scene = race_with(replica_at(999)).set(case);
+        for (wait_ms, expected) in [(0, Candidate), (10_000, expected)] {
+            scene = scene.later(wait_ms);
+            let came = scene.cycle();
+            assert!(!came.did(Acquire), "{what}: {came:?}");
+            assert_eq!(scene.loop_state.election.standing, expected, "{what}: {came:?}");
+        }
+        scene = scene.set(|it| it.view.leader = Scenario::replica().view().leader);
+        scene.cycle();
+        assert_eq!(scene.loop_state.election.standing, Candidate, "{what}, and then a leader");
     }
 }

@@ -8,7 +8,8 @@
 //!  the race           race        the request for the lock, and the first steps of the winner
 //! ```
 //! Each member decides for itself, and several may ask for the lock: the DCS gives it to one. [`ElectionRefusal`] has
-//! every reason not to ask. `rules/eligibility.rs` judges a single answer, for the forecasts too.
+//! every reason not to ask. `rules/eligibility.rs` judges a single answer, for the forecasts too, and
+//! `rules/standing.rs` says which refusals the members that run Patroni have to be told.
 
 mod candidacy;
 mod comparison;
@@ -23,13 +24,14 @@ use crate::context::Cycle;
 use crate::cycle::{follower, promotion_checks, remedies, restore_undo, standby_cluster};
 use crate::decision::{Decision, DemotionCause};
 use crate::rules::election_refusal::ElectionRefusal;
-use crate::rules::race_backoff;
 use crate::rules::schedule::ScheduleState;
+use crate::rules::{race_backoff, standing};
 use crate::sync::detachment;
 use hathi_dcs::Millis;
 use hathi_model::advice::RACE_REFUSED;
 use hathi_model::effects::PgError;
 use hathi_model::observation::ServerStatus;
+use hathi_model::peers::Standing;
 use hathi_model::rule::Rule;
 use hathi_model::testing::mutation::{Mutation, is_mutated};
 
@@ -45,7 +47,9 @@ pub async fn run_election(cycle: &mut Cycle<'_>) -> Decision {
         Some(Err(PgError::Hung)) => return remedies::kill_standby(cycle),
         Some(Err(_)) | None => {}
     }
-    if let Err(refusal) = candidacy::check(cycle).await {
+    let verdict = candidacy::check(cycle).await;
+    cycle.loop_state.election.standing = standing_after(cycle, &verdict);
+    if let Err(refusal) = verdict {
         return on_refusal(cycle, &refusal).await;
     }
     let is_detachment_waived =
@@ -62,6 +66,20 @@ pub async fn run_election(cycle: &mut Cycle<'_>) -> Decision {
         return Decision::line("looking again before the leader race").again_at(at);
     }
     acquire_lock(cycle).await
+}
+
+/// Returns what the members that run Patroni are to make of this one. A refusal in the first `loop_wait` without a leader
+/// does not count: it may end, and the winner would then lack this member's WAL for nothing.
+fn standing_after(cycle: &Cycle<'_>, verdict: &Result<(), ElectionRefusal>) -> Standing {
+    let is_overdue = (cycle.loop_state.switchover.unlocked_at)
+        .is_some_and(|at| cycle.now().since(at) >= cycle.settings.timing.loop_wait_ms());
+    let (Err(why), ServerStatus::Standby(standby), true) = (verdict, &cycle.pg.server, is_overdue)
+    else {
+        return Standing::Candidate;
+    };
+    let (me, constraint) = (cycle.my_name(), votes::sync_constraint(cycle));
+    let is_vote_needed = constraint.is_some_and(|it| it.record.quorum > 0 && it.record.names(me));
+    standing::after_refusal(why, me, standby, &cycle.view, is_vote_needed)
 }
 
 /// Postpones the election on a standby. An operator's request is not postponed, with or without a candidate, because
