@@ -114,7 +114,7 @@ pub trait Driver: Send + Sync {
 
 struct ArmedDevice {
     device: Box<dyn Device>,
-    /// The settings when it was opened.
+    /// The settings at its last keepalive.
     settings: WatchdogSettings,
     /// The device's timeout in seconds.
     timeout: u32,
@@ -123,6 +123,9 @@ struct ArmedDevice {
 struct WatchdogState {
     settings: WatchdogSettings,
     armed: Option<ArmedDevice>,
+    /// Why the timeout of the required device does not fit these settings. Only opening the device shows that, and
+    /// without this memory the member would win each election just to release the lock.
+    unsuitable: Option<String>,
     /// The last warning, because a repeated one is not logged again.
     last_warning: String,
     /// True when this agent has checked whether an earlier agent of this node left the device armed.
@@ -146,6 +149,7 @@ impl KernelWatchdog {
         let state = WatchdogState {
             settings,
             armed: None,
+            unsuitable: None,
             last_warning: String::new(),
             inherited_checked: false,
         };
@@ -158,6 +162,9 @@ impl KernelWatchdog {
         let mut state = self.state.lock();
         if settings.mode == WatchdogMode::Off {
             state.disarm();
+        }
+        if state.armed.is_none() {
+            state.unsuitable = None;
         }
         state.settings = settings;
     }
@@ -205,7 +212,8 @@ impl WatchdogState {
         let too_short = timeout < settings.timing.loop_wait.min(first);
         if too_short && device.can_be_disabled() {
             let _ = device.disable();
-            return Err(format!("its timeout of {timeout} s is shorter than loop_wait{set_error}"));
+            let why = format!("its timeout of {timeout} s is shorter than loop_wait{set_error}");
+            return Err(self.unsuitable.insert(why).clone());
         }
         if timeout > wanted {
             let warning = format!(
@@ -213,7 +221,7 @@ impl WatchdogState {
             );
             if settings.mode == WatchdogMode::Required {
                 let _ = device.disable();
-                return Err(warning);
+                return Err(self.unsuitable.insert(warning).clone());
             }
             self.warn_once(warning);
         }
@@ -224,6 +232,7 @@ impl WatchdogState {
             );
         }
         tracing::info!("watchdog: {} armed, {timeout} s", settings.device.display());
+        self.unsuitable = None;
         self.armed = Some(ArmedDevice { device, settings, timeout });
         Ok(())
     }
@@ -282,6 +291,26 @@ impl WatchdogState {
         if let Err(why) = warning {
             self.warn_once(format!("no sign of life: {why}"));
         }
+        if wanted > 0 {
+            self.check_new_settings(wanted);
+        }
+    }
+
+    /// Checks, after a change of the settings, the timeout that the device has kept instead of `wanted`. One that does not
+    /// fit would reset a healthy machine. A required device stays armed until the primary has stopped.
+    fn check_new_settings(&mut self, wanted: u32) {
+        let Some(armed) = self.armed.as_mut().filter(|it| it.settings != self.settings) else {
+            return;
+        };
+        armed.settings.clone_from(&self.settings);
+        let timeout = armed.timeout;
+        let too_short = timeout < self.settings.timing.loop_wait.min(wanted);
+        if self.settings.mode == WatchdogMode::Required {
+            self.unsuitable = (too_short || timeout > device_timeout(&self.settings))
+                .then(|| format!("its timeout of {timeout} s does not fit ttl and loop_wait"));
+        } else if too_short && armed.device.can_be_disabled() {
+            self.disarm();
+        }
     }
 }
 
@@ -306,8 +335,10 @@ impl ports::Watchdog for KernelWatchdog {
     fn activate(&self, until: Millis) -> Result<(), String> {
         let now = (self.now)();
         let mut state = self.state.lock();
-        if state.settings.mode == WatchdogMode::Off || state.armed.is_some() {
-            return Ok(());
+        match (state.settings.mode, &state.armed, &state.unsuitable) {
+            (WatchdogMode::Required, Some(_), Some(why)) => return Err(why.clone()),
+            (WatchdogMode::Off, ..) | (_, Some(_), _) => return Ok(()),
+            (WatchdogMode::Required | WatchdogMode::Automatic, None, _) => {}
         }
         // Opening takes over a device that an earlier agent left armed.
         match state.arm(&*self.driver, until.since(now)) {
@@ -351,6 +382,7 @@ impl ports::Watchdog for KernelWatchdog {
         if state.settings.mode != WatchdogMode::Required {
             return None;
         }
-        state.settings.timing_error().or_else(|| self.driver.access_error(&state.settings))
+        let known = state.settings.timing_error().or_else(|| state.unsuitable.clone());
+        known.or_else(|| self.driver.access_error(&state.settings))
     }
 }

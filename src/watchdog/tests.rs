@@ -205,12 +205,39 @@ fn only_required_mode_fails_without_a_suitable_device() {
         let activated = watchdog.activate(second(1_028));
         assert_eq!(activated.is_ok(), allowed, "{mode:?} {:?}: {activated:?}", model.fixed);
         assert_eq!(watchdog.is_running(), runs, "{mode:?} {:?}", model.fixed);
-        let unhealthy = mode == WatchdogMode::Required && model.missing;
-        assert_eq!(watchdog.failure_reason().is_some(), unhealthy, "{mode:?}");
+        assert_eq!(watchdog.failure_reason().is_none(), allowed, "{mode:?} {:?}", model.fixed);
         let done = driver.took();
         let left_running = done.iter().any(|what| what.starts_with("open"))
             && !done.iter().any(|what| what == "off");
         assert_eq!(left_running, runs, "what is not used is closed: {done:?}");
+    }
+}
+
+/// The device has a timeout of its own, 20 s. The member stays out of elections until the settings change again.
+#[test]
+fn a_device_that_no_longer_fits_the_timing_resets_no_machine() {
+    let short_lease = Timing { ttl: 20, loop_wait: 5, retry_timeout: 5 };
+    let slow_loop = Timing { ttl: 90, loop_wait: 30, retry_timeout: 10 };
+    for (mode, timing, may_lead, runs) in [
+        (WatchdogMode::Required, short_lease, false, true),
+        (WatchdogMode::Required, slow_loop, false, true),
+        (WatchdogMode::Automatic, short_lease, true, true),
+        (WatchdogMode::Automatic, slow_loop, true, false),
+    ] {
+        let model = ModelDevice { fixed: Some(20), ..ModelDevice::default() };
+        let (watchdog, _, _) = at_1000(settings(mode), model);
+        watchdog.activate(second(1_028)).unwrap();
+        watchdog.configure(WatchdogSettings { timing, ..settings(mode) });
+        let until = second(998 + u64::from(timing.ttl));
+        watchdog.keep_alive(until);
+        let found = (watchdog.activate(until).is_ok(), watchdog.is_running());
+        assert_eq!(found, (may_lead, runs), "{mode:?} {timing:?}");
+        watchdog.disable();
+        assert_eq!(watchdog.failure_reason().is_none(), may_lead, "{mode:?} {timing:?}");
+        watchdog.configure(settings(mode));
+        assert_eq!(watchdog.failure_reason(), None);
+        watchdog.activate(second(1_028)).unwrap();
+        assert!(watchdog.is_running());
     }
 }
 

@@ -62,6 +62,13 @@ fn kept_alive_by_renewals_only() {
     assert!(came.did(Renew) && !came.did(like!(WatchdogAlive(_))), "{:?}", came.done);
 }
 
+/// The time of the device ran on while the lock was gone, so the next renewal would come too late.
+#[test]
+fn kept_alive_as_soon_as_a_primary_has_its_lock_back() {
+    let came = Scenario::leader().set(|script| script.view.leader = None).later(20_000).cycle();
+    assert!(came.did(WatchdogAlive(1_000_000 + 20_000 + 28_500)), "{came:?}");
+}
+
 /// The watchdog is disabled in a pause, without a data directory, and while the server is down.
 #[test]
 fn disabled_when_nothing_can_be_written() {
