@@ -147,6 +147,30 @@ impl Rewinder {
         }
     }
 
+    /// Returns the `restore_command` that pg_rewind finds in the files; empty if there is none. The files of a former
+    /// primary get the configured one first.
+    async fn provide_restore_command(
+        &self,
+        settings: &PostgresSettings,
+    ) -> Result<String, PgError> {
+        const NAME: &str = "restore_command";
+        let provided = async {
+            let found = read_parameter(&self.server.cancel, settings, NAME).await?;
+            let configured = self.config_files.written_settings().recovery_conf.get(NAME).cloned();
+            let Some(command) = configured.filter(|_| found.is_empty()) else { return Ok(found) };
+            let recovery = RecoverySettings::Explicit([(NAME.to_owned(), command.clone())].into());
+            self.config_files.write_configuration(&recovery, None).await.map(|_| command)
+        };
+        match provided.await {
+            // pg_rewind itself fails if it lacks WAL.
+            Err(why @ PgError::Failed { .. }) => {
+                tracing::warn!("pg_rewind runs without restore_command: {why}");
+                Ok(String::new())
+            }
+            provided => provided,
+        }
+    }
+
     /// Runs the program until it has all WAL of this server that it needs. `is_half_written` is whether an
     /// earlier run may have begun to write, and then whether one of these did and failed.
     async fn run_rewind(
@@ -157,14 +181,7 @@ impl Rewinder {
         is_half_written: &mut bool,
     ) -> Result<(), PgError> {
         let major = major_version(&settings.data_dir);
-        let restore = match read_parameter(&self.server.cancel, settings, "restore_command").await {
-            // pg_rewind itself fails if it lacks WAL.
-            Err(why @ PgError::Failed { .. }) => {
-                tracing::warn!("pg_rewind runs without restore_command: {why}");
-                String::new()
-            }
-            read => read?,
-        };
+        let restore = self.provide_restore_command(settings).await?;
         let outside = settings.config_dir != settings.data_dir;
         // Before PostgreSQL 15, pg_rewind lacks `--config-file`, and finds the command only in the data directory.
         let by_itself = !restore.is_empty() && (major >= 15 || !outside);
