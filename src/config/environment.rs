@@ -198,6 +198,13 @@ mod tests {
                 }}),
             ),
             (
+                &[
+                    ("PATRONI_RESTAPI_HANDSHAKE_TIMEOUT", "3"),
+                    ("PATRONI_RESTAPI_REQUEST_TIMEOUT", "8"),
+                ],
+                json!({"restapi": {"handshake_timeout": 3, "request_timeout": 8}}),
+            ),
+            (
                 &[("PATRONI_RESTAPI_THREAD_POOL_SIZE", "7")],
                 json!({"restapi": {"thread_pool_size": 7}}),
             ),

@@ -123,7 +123,7 @@ keys! {
              and not `*`. Names must differ in more than case, `-`, `.` and `_`. The second key is an older alias.";
         Local "site": Text ["SITE"] =>
             "text | | reload | The place where this member runs, such as a data centre or an availability zone. See \
-             [Sites](../sites.md). | 4.1.5 has no such key; its next release has it.";
+             [Sites](../sites.md). | 4.1.6 has no such key; it is in development.";
         Local "floating_address": Text =>
             "IP address | | reload | The IPv4 or IPv6 address that [follows the primary](../floating-address.md), \
              without a prefix length. It must be the same on each member, and `postgresql.listen` must cover all \
@@ -186,10 +186,10 @@ keys! {
             "boolean | | reload | Stores a change of `/config` even if no member can use it, or if the source of a \
              demotion cannot be followed, as `?force=true` does; for tools that stop at every answer but 200. \
              `restapi.strict_config` takes precedence. | no such key; stores every change.";
-        Local "restapi.handshake_timeout": SECONDS = "2" =>
-            "seconds | | reload | The time that a client has for the TLS handshake. | not in 4.1.5.";
-        Local "restapi.request_timeout": SECONDS = "5" =>
-            "seconds | | reload | The time that a client has to send its request. | not in 4.1.5.";
+        Local "restapi.handshake_timeout": SECONDS = "2" ["RESTAPI_HANDSHAKE_TIMEOUT"] =>
+            "seconds | | reload | The time that a client has for the TLS handshake.";
+        Local "restapi.request_timeout": SECONDS = "5" ["RESTAPI_REQUEST_TIMEOUT"] =>
+            "seconds | | reload | The time that a client has to send its request.";
         Local "restapi.max_connections": COUNT = "512" =>
             "number, at least 16 | | restart | The limit of open connections. At the limit, connections that wait for \
              their client are closed first. | no such key.";
@@ -428,7 +428,7 @@ keys! {
         Both "postgresql.parameters_primary": Mapping, "postgresql.parameters_replica": Mapping,
         "postgresql.parameters_standby_leader": Mapping =>
             "mapping | | reload; some need a restart of PostgreSQL | Parameters for one role, merged over \
-             `parameters`. | not in 4.1.5.";
+             `parameters`. | no such key.";
         Both "postgresql.custom_conf": Text =>
             "path | | reload | A file that is included in place of `postgresql.base.conf`.";
         Both "postgresql.recovery_conf": Mapping =>
@@ -437,16 +437,18 @@ keys! {
         Both "postgresql.pg_hba": List = "[]", "postgresql.pg_ident": List = "[]" =>
             "list of lines | | reload | The whole of `pg_hba.conf` and of `pg_ident.conf`. Without lines the agent \
              leaves the file alone.";
+        Both "postgresql.pg_hosts": List = "[]" =>
+            "list of lines | | reload | The same for `pg_hosts.conf`, which PostgreSQL 19 reads if `ssl_sni` is on.";
         Both "postgresql.pg_hba_members": List =>
             "list of lines | | reload | Lines that come first in `pg_hba.conf`, in every role. Each is written for \
              this machine and for each member, whose address replaces `{address}`. With it the agent writes the whole \
-             file, as with `pg_hba`. | not in 4.1.5.";
+             file, as with `pg_hba`. | no such key.";
         Both "postgresql.pg_hba_primary": List, "postgresql.pg_hba_replica": List,
         "postgresql.pg_hba_standby_leader": List =>
-            "list of lines | | reload | Replaces `pg_hba` in one role. | not in 4.1.5.";
+            "list of lines | | reload | Replaces `pg_hba` in one role. | no such key.";
         Both "postgresql.pg_ident_primary": List, "postgresql.pg_ident_replica": List,
         "postgresql.pg_ident_standby_leader": List =>
-            "list of lines | | reload | Replaces `pg_ident` in one role. | not in 4.1.5.";
+            "list of lines | | reload | Replaces `pg_ident` in one role. | no such key.";
     }
 
     "Copy and rewind" {
@@ -471,7 +473,7 @@ keys! {
             "boolean | | reload | Uses `pg_rewind` to repair a member whose data have diverged. The commits that only \
              this member had are lost.";
         Both "postgresql.rewind": Options =>
-            "list or mapping of options | | reload | Options of `pg_rewind`. | not in 4.1.5.";
+            "list or mapping of options | | reload | Options of `pg_rewind`. | no such key.";
         Both "postgresql.remove_data_directory_on_rewind_failure": Flag =>
             "boolean | | reload | Copies a member again if `pg_rewind` failed, even if the old data have to go first. \
              Without the key the copy is made only beside them, and with `false` never. | makes no copy without the key.";
@@ -517,26 +519,26 @@ keys! {
              certificate.";
         Local "raft.initial_cluster_state": Text = "new" =>
             "`new`, `existing` | | restart | With `existing`, a member without data waits for its store, and never \
-             begins a new one. | not in 4.1.5.";
+             begins a new one. | no such key.";
         Local "raft.previous_password": Text =>
             "text | | reload | A second password that is accepted [while the password \
-             changes](../change-passwords.md#change-the-password-of-the-embedded-store). | not in 4.1.5.";
+             changes](../change-passwords.md#change-the-password-of-the-embedded-store). | no such key.";
         Local "raft.cacert": Text ["<SECTION>_CACERT"], "raft.cert": Text ["<SECTION>_CERT"],
         "raft.key": Text ["<SECTION>_KEY"] =>
             "path | | reload | The CA certificate, and this member's certificate and key, as PEM. A certificate for \
-             the host of any member is accepted, even without the password. The key may be in `cert`. | not in 4.1.5.";
+             the host of any member is accepted, even without the password. The key may be in `cert`. | no such key.";
         Local "raft.append_entries_period": Text =>
-            "seconds, with fractions | `2.2` | restart | The time between two heartbeats of the store's leader. | not \
-             in 4.1.5.";
+            "seconds, with fractions | `2.2` | restart | The time between two heartbeats of the store's leader. | no \
+             such key.";
         Local "raft.min_timeout": Text =>
             "seconds, with fractions | `3.5` | restart | The shortest time without a heartbeat before an election. A \
-             value that does not fit the heartbeat is raised. | not in 4.1.5.";
+             value that does not fit the heartbeat is raised. | no such key.";
         Local "raft.max_timeout": Text =>
             "seconds, with fractions | `4.7` | restart | The longest such time. If it is more than a fifth of `ttl`, \
-             it is shortened, together with the two times above. | not in 4.1.5.";
+             it is shortened, together with the two times above. | no such key.";
         Local "raft.connection_timeout": Text =>
-            "seconds, with fractions | `1.5` | restart | The time limit for a connection to another member. | not in \
-             4.1.5.";
+            "seconds, with fractions | `1.5` | restart | The time limit for a connection to another member. | no \
+             such key.";
     }
 
     "etcd" {

@@ -233,6 +233,7 @@ pub(super) fn read_merged_section(dynamic: &Reader<'_>, local: &Reader<'_>) -> P
         pg_hba: pick("pg_hba").lines(),
         pg_hba_members: pick("pg_hba_members").lines(),
         pg_ident: pick("pg_ident").lines(),
+        pg_hosts: pick("pg_hosts").lines(),
         by_role: ServerRole::ALL.into_iter().filter_map(of_role).collect(),
         custom_conf: pick("custom_conf").text(),
         pg_ctl_timeout: pick("pg_ctl_timeout").count(),

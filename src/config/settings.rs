@@ -45,6 +45,7 @@ pub struct Postgresql {
     /// Lines before those of `pg_hba`, in which `{address}` stands for each member.
     pub pg_hba_members: Vec<String>,
     pub pg_ident: Vec<String>,
+    pub pg_hosts: Vec<String>,
     /// The roles with settings of their own.
     pub by_role: BTreeMap<ServerRole, RoleSettings>,
     /// A configuration file of the operator that replaces the base file.

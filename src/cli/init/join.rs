@@ -36,7 +36,7 @@ const OWN_SETTINGS: [&str; 12] = [
     "/postgresql/parameters/unix_socket_directories",
 ];
 /// The settings that describe the member's machine, and that a new file does not have.
-const FOREIGN_SETTINGS: [(&str, &str); 11] = [
+const FOREIGN_SETTINGS: [(&str, &str); 12] = [
     ("", "tags"),
     ("", "site"),
     ("/raft", "bind_addr"),
@@ -46,6 +46,7 @@ const FOREIGN_SETTINGS: [(&str, &str); 11] = [
     ("/postgresql", "custom_conf"),
     ("/postgresql/parameters", "hba_file"),
     ("/postgresql/parameters", "ident_file"),
+    ("/postgresql/parameters", "hosts_file"),
     ("/postgresql/parameters", "external_pid_file"),
     ("/postgresql/parameters", "recovery_min_apply_delay"),
 ];

@@ -406,6 +406,13 @@ fn keys_of_postgresql_for_the_cluster() {
             ("[ops root postgres]", r#"["ops root postgres"]"#),
             ("[ops admin postgres]", r#"["ops admin postgres"]"#),
         ),
+        (
+            "pg_hosts",
+            |it| shown(&it.pg_hosts),
+            "[]",
+            ("[a a.crt a.key]", r#"["a a.crt a.key"]"#),
+            ("[b b.crt b.key]", r#"["b b.crt b.key"]"#),
+        ),
         // The lines of one role.
         (
             "pg_hba_replica",

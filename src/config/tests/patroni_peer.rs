@@ -160,7 +160,7 @@ fn ask_patroni(dir: &Path, documents: &[Value]) -> Value {
     let input = dir.join("documents.json");
     fs::write(&input, json!(documents).to_string()).unwrap();
     fs::create_dir(dir.join("log")).unwrap();
-    let output = Command::new(Path::new(&cache).join("patroni-4.1.5/bin/python"))
+    let output = Command::new(Path::new(&cache).join("patroni-4.1.6/bin/python"))
         .arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/patroni_peer.py"))
         .current_dir(dir)
         .stdin(File::open(input).unwrap())

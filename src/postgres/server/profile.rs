@@ -24,6 +24,7 @@ const MAY_DIFFER: &[&str] = &[
     "data_directory",
     "external_pid_file",
     "hba_file",
+    "hosts_file",
     "ident_file",
     "in_hot_standby",
     "listen_addresses",

@@ -2,7 +2,7 @@
 //! because `all` does not match physical replication.
 
 use crate::PostgresSettings;
-use hathi_postgres_data_dir::atomic_files::{mode_for, replace};
+use crate::file_operations::replace_behind_link;
 use std::io;
 
 const LINES: &str = "local all all reject # until the standbys stream\nhost all all all reject # until the standbys stream\n";
@@ -23,5 +23,5 @@ pub fn set(settings: &PostgresSettings, is_locked_out: bool) -> io::Result<bool>
         None if is_locked_out => [LINES.as_bytes(), &text].concat(),
         Some(_) | None => return Ok(is_locked_out),
     };
-    replace(&path, &changed, mode_for(&settings.data_dir, &path)).map(|()| !is_locked_out)
+    replace_behind_link(settings, &path, &changed).map(|()| !is_locked_out)
 }

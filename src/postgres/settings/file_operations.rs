@@ -42,7 +42,13 @@ pub fn write_all(
     ensure_base(settings).map_err(|why| with_path(&settings.base_config_file(), why))?;
     let mut block = recovery_parameters(settings, recovery, major_version(data_dir));
     block.extend(targets.into_iter().flatten());
-    let text = postgresql_conf(settings, parameters, &block)?;
+    let (mut parameters, hosts) = (parameters.clone(), AccessFile::PgHosts.path(settings));
+    // By itself PostgreSQL looks for the file in the data directory.
+    let is_elsewhere = settings.config_dir != *data_dir && hosts.exists();
+    if major_version(data_dir) >= 19 && (is_elsewhere || !settings.pg_hosts.is_empty()) {
+        parameters.entry("hosts_file".into()).or_insert_with(|| hosts.display().to_string());
+    }
+    let text = postgresql_conf(settings, &parameters, &block)?;
     let mut changed = false;
     let path = settings.config_file();
     changed |= rewrite(settings, &path, text.as_bytes()).map_err(|why| with_path(&path, why))?;
@@ -98,10 +104,33 @@ fn rewrite(settings: &PostgresSettings, path: &Path, text: &[u8]) -> io::Result<
             backup_path.display()
         );
     }
-    replace(path, text, mode).map(|()| true)
+    replace_behind_link(settings, path, text).map(|()| true)
 }
 
-/// Writes pg_hba.conf and pg_ident.conf if they are configured; returns whether one has changed. `keep_original`:
+/// Replaces a configuration file, or the file to which it is a symbolic link. The link itself is replaced if that file
+/// may not be written, or if it is the one that postgresql.conf includes.
+pub(crate) fn replace_behind_link(
+    settings: &PostgresSettings,
+    path: &Path,
+    text: &[u8],
+) -> io::Result<()> {
+    use io::ErrorKind::{PermissionDenied, ReadOnlyFilesystem};
+    let mode = mode_for(&settings.data_dir, path);
+    let custom = settings.custom_conf.as_ref().map(|name| settings.config_dir.join(name));
+    let mut included = custom.into_iter().chain([settings.base_config_file()]);
+    if path.is_symlink()
+        && let Ok(target) = path.canonicalize()
+        && !included.any(|file| file.canonicalize().is_ok_and(|it| it == target))
+    {
+        match replace(&target, text, mode) {
+            Err(why) if matches!(why.kind(), PermissionDenied | ReadOnlyFilesystem) => {}
+            result => return result,
+        }
+    }
+    replace(path, text, mode)
+}
+
+/// Writes the access files that are configured; returns whether one has changed. `keep_original`:
 /// files that the agent has not written stay under another name.
 pub fn write_access_files(settings: &PostgresSettings, keep_original: bool) -> io::Result<bool> {
     let mut changed = false;
@@ -320,6 +349,46 @@ mod tests {
         restore_copies(&settings).unwrap();
         assert_eq!(std::fs::read_to_string(at("postgresql.base.conf")).unwrap(), "port = 1\n");
         assert_eq!(std::fs::read_to_string(at("pg_ident.conf")).unwrap(), "");
+    }
+
+    /// A linked postgresql.conf of the user becomes the base, and must not be overwritten with a file that includes it.
+    #[test]
+    fn a_symbolic_link_stays_one() {
+        let (dir, etc) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let settings = settings(dir.path());
+        let read = |name: &str| std::fs::read_to_string(etc.path().join(name)).unwrap();
+        let link = |name: &str, to: &str, text: &str| {
+            std::fs::write(etc.path().join(to), text).unwrap();
+            remove(&dir.path().join(name)).unwrap();
+            std::os::unix::fs::symlink(etc.path().join(to), dir.path().join(name)).unwrap();
+        };
+        link("postgresql.conf", "own", "port = 1\n");
+        link("pg_hba.conf", "rules", "local all all peer\n");
+        write_all(&settings, &RecoverySettings::Primary, None, &BTreeMap::new()).unwrap();
+        assert_eq!(read("own"), "port = 1\n");
+        assert_eq!(read("rules"), format!("{HEADER}local all all trust\n"));
+        link("postgresql.conf", "generated", HEADER);
+        write_all(&settings, &RecoverySettings::Primary, None, &BTreeMap::new()).unwrap();
+        assert!(read("generated").contains("include 'postgresql.base.conf'"));
+        crate::client_lockout::set(&settings, true).unwrap();
+        assert!(
+            ["postgresql.conf", "pg_hba.conf"].iter().all(|it| dir.path().join(it).is_symlink())
+        );
+    }
+
+    /// An older PostgreSQL would not start with the parameter.
+    #[test]
+    fn only_postgresql_19_is_told_of_pg_hosts() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut settings = settings(dir.path());
+        settings.pg_hosts = vec!["db db.crt db.key".into()];
+        let read = |name: &str| std::fs::read_to_string(dir.path().join(name)).unwrap();
+        for (major, is_told) in [("18", false), ("19", true)] {
+            std::fs::write(dir.path().join("PG_VERSION"), major).unwrap();
+            write_all(&settings, &RecoverySettings::Primary, None, &BTreeMap::new()).unwrap();
+            assert_eq!(read("postgresql.conf").contains("hosts_file"), is_told);
+            assert_eq!(read("pg_hosts.conf"), format!("{HEADER}db db.crt db.key\n"));
+        }
     }
 
     /// A file that cannot be read does not count as absent.

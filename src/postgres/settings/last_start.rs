@@ -27,22 +27,25 @@ pub fn record_file(settings: &PostgresSettings) -> PathBuf {
     settings.data_dir.join(LAST_START_FILE)
 }
 
-/// One of the two files that control logins.
+/// One of the files that control logins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum AccessFile {
     PgHba,
     PgIdent,
+    /// The certificates by host name, from PostgreSQL 19 on.
+    PgHosts,
 }
 
 impl AccessFile {
-    pub const ALL: [Self; 2] = [Self::PgHba, Self::PgIdent];
+    pub const ALL: [Self; 3] = [Self::PgHba, Self::PgIdent, Self::PgHosts];
 
     /// The key of the configuration, and the name of the file without `.conf`.
     pub fn key(self) -> &'static str {
         match self {
             Self::PgHba => "pg_hba",
             Self::PgIdent => "pg_ident",
+            Self::PgHosts => "pg_hosts",
         }
     }
 
@@ -51,6 +54,7 @@ impl AccessFile {
         match self {
             Self::PgHba => "hba_file",
             Self::PgIdent => "ident_file",
+            Self::PgHosts => "hosts_file",
         }
     }
 
@@ -59,7 +63,7 @@ impl AccessFile {
         match (self, settings.own_of_role()) {
             (Self::PgHba, Some((role, own))) if !own.pg_hba.is_empty() => role.pg_hba_key(),
             (Self::PgIdent, Some((role, own))) if !own.pg_ident.is_empty() => role.pg_ident_key(),
-            (Self::PgHba | Self::PgIdent, _) => self.key(),
+            (Self::PgHba | Self::PgIdent | Self::PgHosts, _) => self.key(),
         }
     }
 
@@ -71,6 +75,7 @@ impl AccessFile {
         match self {
             Self::PgHba => &settings.pg_hba,
             Self::PgIdent => &settings.pg_ident,
+            Self::PgHosts => &settings.pg_hosts,
         }
     }
 
@@ -78,6 +83,7 @@ impl AccessFile {
         match self {
             Self::PgHba => settings.pg_hba = lines,
             Self::PgIdent => settings.pg_ident = lines,
+            Self::PgHosts => settings.pg_hosts = lines,
         }
     }
 
@@ -102,9 +108,11 @@ pub struct StartedConfiguration {
 impl StartedConfiguration {
     /// Returns these settings with the access files as they were just written. Blocks on the disk.
     pub fn of(settings: &PostgresSettings) -> Self {
-        let access = AccessFile::ALL.map(|file| (file, file.read_lines(settings)));
+        let mut access = BTreeMap::from(AccessFile::ALL.map(|it| (it, it.read_lines(settings))));
+        // An older agent could not read the record, and most servers have no such file.
+        access.retain(|file, lines| *file != AccessFile::PgHosts || !lines.is_empty());
         let auto_conf = Some(auto_conf::entries(&settings.data_dir));
-        Self { parameters: settings.parameters.clone(), access: access.into(), auto_conf }
+        Self { parameters: settings.parameters.clone(), access, auto_conf }
     }
 
     /// Returns the configuration in the files that an agent wrote earlier, on this member or on the one that

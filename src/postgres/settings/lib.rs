@@ -306,7 +306,7 @@ impl PostgresSettings {
             let data_dir: PathBuf = self.data_dir.components().collect();
             all.insert("data_directory".into(), data_dir.display().to_string());
         }
-        for file in ["hba_file", "ident_file"] {
+        for file in ["hba_file", "ident_file", "hosts_file"] {
             if let Some(path) = all.get(file) {
                 let path = self.config_dir.join(path);
                 all.insert(file.into(), path.display().to_string());

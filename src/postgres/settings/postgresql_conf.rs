@@ -174,7 +174,7 @@ fn unquote(value: &str) -> String {
     plain
 }
 
-/// Returns the text of pg_hba.conf or pg_ident.conf with these lines; `None`: the agent does not write the file.
+/// Returns the text of an access file with these lines; `None`: the agent does not write the file.
 pub fn access_file(
     settings: &PostgresSettings,
     parameter: &str,

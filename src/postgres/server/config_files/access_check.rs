@@ -33,7 +33,7 @@ pub(crate) enum AccessVerdict {
     Unanswered,
 }
 
-/// The lines of both files.
+/// The lines of each file.
 pub(crate) type AccessLines = BTreeMap<AccessFile, Vec<String>>;
 
 pub(crate) async fn lines_on_disk(settings: Arc<PostgresSettings>) -> AccessLines {
@@ -141,6 +141,7 @@ async fn first_refused_line(
             return Ok(None);
         }
         AccessFile::PgIdent => ("pg_ident_file_mappings", "map_name"),
+        AccessFile::PgHosts => return Ok(None), // PostgreSQL has no view of it.
     };
     let parameter = file.parameter();
     // PostgreSQL 16 added the name of the included file.
