@@ -20,8 +20,6 @@ const VERIFY_INTERVAL_MS: u64 = 5_000;
 /// Time in milliseconds, and number of attempts, for which failures are not reported: Consul's agent may be restarting.
 const FAILURE_GRACE_MS: u64 = 20_000;
 const FAILURE_GRACE_ATTEMPTS: u32 = 3;
-/// The tags by which clients select a role.
-const ROLE_TAGS: [&str; 4] = ["primary", "master", "replica", "standby-leader"];
 /// Longest service name that still fits into a DNS label with Consul's additions.
 const MAX_NAME_LENGTH: usize = 230;
 
@@ -73,17 +71,11 @@ fn with_path(url: &str, path: &str) -> Option<String> {
     Some(format!("{}/{path}", parts.scheme.and(url.strip_suffix(parts.tail))?))
 }
 
-/// True if the agent's service `found` leads clients where `wanted` does. Further tags are an operator's, which
-/// `EnableTagOverride` allows, unless they name a role.
+/// True if the agent's service `found` leads clients where `wanted` does.
 fn is_registered(wanted: &Value, found: &Value) -> bool {
-    let tags = |service: &Value| service["Tags"].as_array().cloned().unwrap_or_default();
-    let (wanted_tags, found_tags) = (tags(wanted), tags(found));
-    let is_role = |tag: &Value| tag.as_str().is_some_and(|tag| ROLE_TAGS.contains(&tag));
-    [("Name", "Service"), ("Address", "Address"), ("Port", "Port")]
+    [("Name", "Service"), ("Address", "Address"), ("Port", "Port"), ("Tags", "Tags")]
         .into_iter()
         .all(|(written, read)| wanted[written] == found[read])
-        && wanted_tags.iter().all(|tag| found_tags.contains(tag))
-        && found_tags.iter().all(|tag| !is_role(tag) || wanted_tags.contains(tag))
 }
 
 /// Sends one request to the local agent. The error is a text for the log.
@@ -141,7 +133,7 @@ impl Service {
         }
         let body = json!({
             "ID": self.id, "Name": self.name, "Address": address,
-            "Port": port, "Tags": tags, "EnableTagOverride": true, "Checks": [check],
+            "Port": port, "Tags": tags, "Checks": [check],
         });
         Some(ServiceAction::Register(body))
     }
@@ -248,11 +240,10 @@ mod tests {
 
     /// Which differences lead to another registration.
     #[test]
-    fn only_an_operators_own_tags_may_differ() {
+    fn a_changed_service_is_registered_again() {
         let wanted = json!({"Name": "a", "Address": "h", "Port": 1, "Tags": ["db", "replica"]});
         for (port, tags, expected) in [
-            (1, json!(["replica", "db"]), true),
-            (1, json!(["db", "replica", "reports"]), true),
+            (1, json!(["db", "replica"]), true),
             (1, json!(["db", "replica", "master"]), false),
             (1, json!(["replica"]), false),
             (1, Value::Null, false),

@@ -60,7 +60,7 @@ async fn a_running_node_is_a_service() {
     let replica = member(Role::Replica, State::Running);
     let seen = told(&consul, &*me, replica, |seen| seen[id].is_object()).await[id].clone();
     let facts = ["Service", "Address", "Port", "Tags", "EnableTagOverride"].map(|key| &seen[key]);
-    let expected = json!(["my-cl-1", "127.0.0.1", 5433, ["db", "replica"], true]);
+    let expected = json!(["my-cl-1", "127.0.0.1", 5433, ["db", "replica"], false]);
     assert_eq!(json!(facts), expected);
     let checks = consul.request("GET", "/v1/agent/checks", None).await.expect("a list").json();
     let check = &checks[format!("service:{id}")];
