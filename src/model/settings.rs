@@ -262,7 +262,7 @@ pub enum WatchdogDriver {
 
 /// The version in the member record: the version of Patroni whose records and behaviour this agent follows. Members
 /// compare it, so it must be dotted integers, and at least 4.0.0.
-pub const EMULATED_VERSION: &str = "4.1.5";
+pub const EMULATED_VERSION: &str = "4.1.6";
 
 /// `fast_failover`: what the standbys do about a silent primary.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -500,6 +500,6 @@ fn patronis_names_have_patronis_version() {
     for name in ["patroni", "patronictl"] {
         let mut command = Command::new(crate::hathi());
         let output = command.arg0(format!("/usr/bin/{name}")).arg("--version").output().unwrap();
-        assert_eq!(String::from_utf8(output.stdout).unwrap(), format!("{name} 4.1.5\n"));
+        assert_eq!(String::from_utf8(output.stdout).unwrap(), format!("{name} 4.1.6\n"));
     }
 }

@@ -140,11 +140,11 @@ async fn headers_follow_the_configuration() {
     config.https_extra_headers = vec![("X-Two".into(), "tls only".into())];
     let served = Served::with(config, primary()).await;
     let normal = served.get("/health").await;
-    assert_eq!(normal.header("server"), Some("Patroni/4.1.5"));
+    assert_eq!(normal.header("server"), Some("Patroni/4.1.6"));
     assert_eq!(normal.header("x-frame-options"), Some("SAMEORIGIN"));
     assert_eq!(normal.header("x-two"), Some("a b"));
     let page = served.ask("POST", "/nosuchpath", "", b"").await;
-    assert_eq!((page.header("x-two"), page.header("server")), (None, Some("Patroni/4.1.5")));
+    assert_eq!((page.header("x-two"), page.header("server")), (None, Some("Patroni/4.1.6")));
     let bare = served.get("/liveness").await;
     assert_eq!((bare.header("x-two"), bare.header("server")), (None, None));
     let plain = Served::new(primary()).await;

@@ -17,7 +17,7 @@ const CAPTURED: &str = "2026-11-23T21:09:00Z";
 
 fn sections() -> Vec<Value> {
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/golden/rest/requests.json");
-    let text = std::fs::read_to_string(path).expect("requests.json");
+    let text = super::golden::recording(path.as_ref()).expect("requests.json");
     serde_json::from_str(&text).expect("JSON")
 }
 

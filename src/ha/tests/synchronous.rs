@@ -478,3 +478,29 @@ fn a_deposed_primary_leaves_history_and_slots_alone() {
         assert_eq!(came.done.only(like!(WriteHistory(_) | SetSlots(_))), [], "{owner:?}");
     }
 }
+
+/// The member led before under the same names, at 500. Since then commits up to 1000 were confirmed under another
+/// leader, and a standby at 900 lacks them.
+#[test]
+fn a_second_promotion_forgets_the_position_of_the_first() {
+    let mut scene = Scenario::leaderless().set(|script| {
+        script.settings.synchronous.mode = Priority;
+        script.settings.synchronous.node_count = 1;
+        script.settings.synchronous.strict = true;
+        script.view.sync = Some(recorded("b", &["a"], 0, 7));
+    });
+    scene.loop_state.sync.names = Some("b".into());
+    scene.loop_state.sync.mark = Lsn(500);
+    let came = scene.cycle();
+    assert_eq!(came.task, Some(Task::Promote), "{came:?}");
+    assert_eq!(records(&scene).1, "b", "the names are the same again");
+    scene.loop_state.task = None;
+    let mut scene = scene.later(500).set(|script| {
+        script.pg.server = ServerStatus::Primary { timeline: Timeline(2), lsn: Lsn(1000) };
+        (script.pg.role, script.pg.is_primary) = (hathi_dcs::Role::Primary, true);
+        script.view.leader = Some(Leader { name: "a".into(), version: Version(2) });
+        script.pg.replication.senders = streaming(&[("b", 900)]);
+    });
+    let came = scene.cycle();
+    assert_eq!(scene.loop_state.sync.mark, Lsn(1000), "{came:?}");
+}

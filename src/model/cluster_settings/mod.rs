@@ -198,7 +198,7 @@ settings! {
         primary_race_backoff: u32 = seconds {
             "primary_race_backoff" = 0 =>
                 "seconds | | at once | Delays the election for a free leader lock while WAL still arrives from the \
-                 primary. | not in 4.1.5.";
+                 primary. | no such key.";
         }
         /// What the standbys do about a silent primary.
         fast_failover: FastFailoverMode = word(&FastFailoverMode::NAMES) {
@@ -293,7 +293,7 @@ settings! {
             "synchronous_cross_site" = "any" =>
                 "`any`, `local_only`, `remote_only`, `prefer_local`, `prefer_remote` or `balanced` | | at once | The \
                  [sites](../sites.md#synchronous-standbys) from which the primary takes its synchronous standbys. | \
-                 4.1.5 has no such key; it is proposed for its next release.";
+                 4.1.6 has no such key; it is proposed for a later release.";
             "maximum_lag_on_syncnode" = -1 =>
                 "bytes, or a size such as `16MB` | | at once | A synchronous standby that lags more is replaced by another one; \
                  0 or less means no limit.";

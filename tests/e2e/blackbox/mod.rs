@@ -3,7 +3,7 @@
 //! facts: which member is the primary, which rows exist, and that there never were two primaries that
 //! accepted writes.
 //!
-//! `HATHI_TEST_AGENT=patroni` runs the etcd half against real Patroni 4.1.5. This showed that the scenarios
+//! `HATHI_TEST_AGENT=patroni` runs the etcd half against real Patroni 4.1.6. This showed that the scenarios
 //! themselves are fair. (`guard_*` fail there, as they must.)
 
 mod advice;

@@ -1,4 +1,4 @@
-//! The commands of `hathi ctl` beside those of the real patronictl 4.1.5. Each program has a live cluster of its own,
+//! The commands of `hathi ctl` beside those of the real patronictl 4.1.6. Each program has a live cluster of its own,
 //! and both clusters live the same life: after each call both programs must have printed the same and ended alike.
 //! What a live cluster does only by chance, records and scripted members show in the same DCS. What patronictl has no
 //! counterpart for, or waits for without end, has tests of its own: time limits, views in a terminal, the other ways to a

@@ -72,7 +72,7 @@ pub fn editor(cluster: &Cluster) -> PathBuf {
     cluster.dir().join("editor")
 }
 
-/// The real patronictl 4.1.5.
+/// The real patronictl 4.1.6.
 pub struct Patronictl {
     /// The files through which one call gets its answers and prints.
     files: TempDir,

@@ -887,7 +887,7 @@ fn raft_section(dir: &Path, members: &[SocketAddr], me: usize) -> Value {
 
 /// Path of a program of the Patroni environment.
 pub fn patroni_bin(program: &str) -> PathBuf {
-    let path = crate::etcd::cache_dir().join("patroni-4.1.5/bin").join(program);
+    let path = crate::etcd::cache_dir().join("patroni-4.1.6/bin").join(program);
     assert!(path.exists(), "{} is not there: run scripts/setup", path.display());
     path
 }

@@ -385,3 +385,27 @@ async fn objects_are_named_after_their_group() {
         assert!(groups[&CitusGroup(1)].leader_member().is_some(), "{groups:?}");
     }
 }
+
+/// beta has seen the lock free. Before it asks, it learns of alpha's claim, with the version that a write would need.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_newer_version_of_the_object_gives_no_right_to_the_lock() {
+    let kubernetes = start().await;
+    let [alpha, beta] =
+        ["alpha", "beta"].map(|me| member(&kubernetes, config(&kubernetes), "race", me));
+    let leader = async || {
+        let view = beta.load(Freshness::Latest, soon()).await.expect("healthy");
+        view.leader_name().cloned()
+    };
+    // The first race creates the object, and the second one changes it.
+    for _ in 0..2 {
+        assert_eq!(leader().await, None);
+        alpha.acquire_leader(soon()).await.expect("free");
+        let holder = leader().await;
+        assert_eq!(holder, Some("alpha".into()));
+        assert_eq!(
+            beta.acquire_leader(soon()).await,
+            Err(hathi_dcs::DcsError::NotOwner { holder })
+        );
+        alpha.release_leader(None, soon()).await.expect("still mine");
+    }
+}

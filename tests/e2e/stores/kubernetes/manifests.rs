@@ -30,7 +30,7 @@ fn overlay() -> Vec<Value> {
 /// Reads every document of a YAML file, with the parser in Patroni's virtual environment.
 fn documents(file: &str) -> Vec<Value> {
     let path = Path::new(MANIFESTS).join(file);
-    let out = Command::new(cache_dir().join("patroni-4.1.5/bin/python"))
+    let out = Command::new(cache_dir().join("patroni-4.1.6/bin/python"))
         .args([
             "-c",
             "import json,sys,yaml; print(json.dumps(list(yaml.safe_load_all(open(sys.argv[1])))))",
