@@ -261,7 +261,7 @@ fn start_epoch_seconds(id: ProcessId) -> Option<u64> {
 }
 
 /// Returns each process that has not ended, with the pid of its parent.
-fn living_processes() -> Vec<(ProcessId, i32)> {
+pub fn living_processes() -> Vec<(ProcessId, i32)> {
     let read = |entry: std::fs::DirEntry| {
         let pid = entry.file_name().to_str()?.parse().ok()?;
         let stat = stat(pid).filter(|stat| !stat.is_dead())?;
@@ -382,13 +382,14 @@ fn starts_with_words(text: &str, words: &str) -> bool {
     text.strip_prefix(words).is_some_and(|rest| rest.is_empty() || rest.starts_with([' ', ':']))
 }
 
-const AUXILIARY_TITLES: [&str; 25] = [
+const AUXILIARY_TITLES: [&str; 26] = [
     "archiver",
     "startup",
     "autovacuum launcher",
     "autovacuum worker",
     "checkpointer",
     "logger",
+    "syslogger",
     "stats collector",
     "wal receiver",
     "wal writer",
@@ -509,6 +510,7 @@ mod tests {
             "postgres: golden: logical replication parallel apply worker for subscription 16394",
             "postgres: golden: slotsync worker ",
             "postgres: golden: walsummarizer ",
+            "postgres: golden: syslogger ",
             "postgres: golden: io worker 0",
             "postgres: golden: logical replication sequencesync worker for subscription 16394",
         ] {
