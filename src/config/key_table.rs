@@ -559,8 +559,7 @@ keys! {
         Local "etcd3.srv_suffix": Text ["<SECTION>_SRV_SUFFIX"] =>
             "text | | restart | The suffix of the service's name in these records.";
         Local "etcd3.username": Login ["ETCD3_USERNAME"], "etcd3.password": Login ["ETCD3_PASSWORD"] =>
-            "text | | reload | The login. | ignores the login beside a `url`, and that of variables unless another \
-             variable sets a key of this section.";
+            "text | | reload | The login. | ignores the login beside a `url`.";
         Local "etcd3.cacert": Text ["<SECTION>_CACERT"], "etcd3.ca_cert": Text, "etcd3.cert": Text ["<SECTION>_CERT"],
         "etcd3.key": Text ["<SECTION>_KEY"] =>
             "path | | reload | The CA certificates, and the client's certificate and key. `ca_cert` is another \

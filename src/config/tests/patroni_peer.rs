@@ -73,11 +73,6 @@ const INTENDED: &[(&str, &str, &str)] = &[
         "ignores the login beside",
     ),
     (
-        "file.etcd3.host = h ; PATRONI_ETCD3_USERNAME = u ; PATRONI_ETCD3_PASSWORD = p",
-        "store.login",
-        "ignores the login beside",
-    ),
-    (
         "file.kubernetes.labels.a = b ; file.namespace = /service/",
         "store.namespace",
         "if that is a valid name in Kubernetes",
