@@ -5,6 +5,7 @@ use hathi_config::{ConfigIssue, DcsSection, Listen, Local};
 use hathi_postgres::PostgresSettings;
 use std::io::ErrorKind;
 use std::net::{TcpListener, ToSocketAddrs};
+use std::path::Path;
 
 /// Prints warnings to stderr, for commands that a person runs. The agent logs them instead.
 pub fn print_warnings(warnings: &[ConfigIssue]) {
@@ -18,12 +19,47 @@ pub fn print_warnings(warnings: &[ConfigIssue]) {
 /// # Errors
 /// The first problem, in one line.
 pub fn check_before_start(local: &Local, postgres: &PostgresSettings) -> anyhow::Result<()> {
+    let data_dir = &local.postgresql.data_dir;
+    if let Some(patroni) = super::processes().find(|it| is_patroni_of(it, data_dir) == Some(true)) {
+        anyhow::bail!(
+            "Patroni (pid {}) manages {}; stop it first, as docs/from-patroni.md says",
+            patroni.file_name().unwrap_or_default().display(),
+            data_dir.display()
+        );
+    }
     hathi_postgres::settings::preflight::preflight(postgres).map_err(anyhow::Error::msg)?;
     let ports = agent_port_problems(local).into_iter().map(|problem| problem.text);
     match ports.chain(tls_problems(local, postgres)).next() {
         Some(problem) => Err(anyhow::Error::msg(problem)),
         None => Ok(()),
     }
+}
+
+/// Detects an agent of Patroni whose configuration names this data directory. Patroni takes no lock, and opens its port
+/// only when the store has answered. `process`: a directory in /proc. `None`: it is no such agent, or has ended.
+fn is_patroni_of(process: &Path, data_dir: &Path) -> Option<bool> {
+    let read = |name| {
+        let bytes = std::fs::read(process.join(name)).ok()?;
+        Some(Vec::from_iter(
+            String::from_utf8_lossy(&bytes).split_terminator('\0').map(str::to_owned),
+        ))
+    };
+    let words = read("cmdline")?;
+    let (_, arguments) = words.split_first().filter(|(program, _)| program.contains("python"))?;
+    let mut arguments = arguments.iter().skip_while(|word| word.starts_with('-'));
+    arguments.next().filter(|script| Path::new(script).file_stem() == Some("patroni".as_ref()))?;
+    // With an option it only checks or writes a file.
+    if arguments.clone().any(|word| word.starts_with('-')) {
+        return None;
+    }
+    let directory = process.join("cwd").read_link().ok()?;
+    let file = arguments.next().map(|file| directory.join(file));
+    let variables = read("environ")?;
+    let pairs = variables.iter().filter_map(|variable| variable.split_once('='));
+    let environment = pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
+    let named = hathi_config::named_paths(file.as_deref(), &environment).postgres;
+    let resolve = |path: &Path| path.canonicalize().unwrap_or_else(|_| path.to_owned());
+    Some(resolve(&directory.join(named.first()?)) == resolve(data_dir))
 }
 
 /// Lists the certificates, keys and revocation lists that the agent needs and cannot use.

@@ -150,6 +150,17 @@ fn environment() -> hathi_config::Environment {
         .collect()
 }
 
+/// Lists the directories in /proc of the processes whose root directory this user may see, and is that of this process.
+/// A path means the same to them.
+fn processes() -> impl Iterator<Item = PathBuf> {
+    use std::os::unix::fs::MetadataExt;
+    let identity = |path: PathBuf| path.metadata().ok().map(|it| (it.dev(), it.ino()));
+    let root = identity("/".into());
+    let all = hathi_process::living_processes().into_iter();
+    all.map(|(id, _)| PathBuf::from(format!("/proc/{}", id.pid)))
+        .filter(move |process| identity(process.join("root")) == root)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
