@@ -7,7 +7,7 @@
 %global _buildhost reproducible
 %global use_source_date_epoch_as_buildtime 1
 %global clamp_mtime_to_source_date_epoch 1
-%global _build_name_fmt %%{NAME}-%%{VERSION}-%%{RELEASE}.%%{ARCH}.rpm
+%define _build_name_fmt %%{NAME}-%%{VERSION}-%%{RELEASE}.%%{ARCH}.rpm
 
 Name: hathi
 Version: %{hathi_version}
@@ -23,6 +23,15 @@ Requires: util-linux
 One agent beside each PostgreSQL server. The agents elect a leader, keep the
 standbys following it, and answer load balancers. Configuration, REST API and
 the records in the store are compatible with Patroni.
+
+%package patroni
+Summary: hathi in the place of Patroni
+Requires(pre,preun): hathi >= %{version}-%{release}, procps-ng, findutils
+Requires: hathi >= %{version}-%{release}
+
+%description patroni
+The programs patroni and patronictl, and the service patroni, run hathi with
+Patroni's file. Removing this package brings Patroni back.
 
 %install
 cp -al %{_topdir}/files/. %{buildroot}
@@ -49,6 +58,26 @@ set -- remove
 [ "$1" = 0 ] || exit 0
 set -- purge
 %include %{_sourcedir}/postrm
+
+%pre patroni
+# The argument is the number of versions after this step.
+[ "$1" = 1 ] || exec /usr/lib/hathi/replace-patroni --links
+/usr/lib/hathi/replace-patroni || exit
+echo "The way back to Patroni is: dnf remove hathi-patroni"
+
+%preun patroni
+[ "$1" != 0 ] || exec /usr/lib/hathi/replace-patroni --undo
+
+# rpm has no diversions. This runs after an upgrade of Patroni has written its programs, and before it restarts the service.
+%triggerin patroni -- patroni
+exec /usr/lib/hathi/replace-patroni --links
+
+%triggerpostun patroni -- patroni
+[ "$2" = 0 ] || exit 0
+rm -f /usr/bin/patroni.before-hathi /usr/bin/patronictl.before-hathi
+exec /usr/lib/hathi/replace-patroni --links
+
+%files patroni
 
 %files
 %dir /etc/hathi

@@ -110,6 +110,11 @@ fn the_packages_are_installed_by_ansible() {
 }
 
 #[test]
+fn the_packages_move_a_cluster_from_patroni_and_back() {
+    succeeds("tests/scripts/patroni-smoke", &[crate::hathi()]);
+}
+
+#[test]
 fn a_release_needs_a_clean_checkout_and_a_changelog() {
     let checkout = tempfile::tempdir().expect("a directory");
     let shell = |line: &str| {

@@ -192,20 +192,26 @@ async fn start_patroni(machines: &mut Machines, store: impl Fn(usize) -> serde_j
     machines.sql(1, "CREATE TABLE orders AS SELECT 7 AS n").await;
 }
 
+/// The move to the service `hathi@main`, which release 0.2 describes.
 #[tokio::test(flavor = "multi_thread")]
 async fn from_patroni() {
+    let replace = "systemctl disable --now patroni && ln -s /etc/patroni/config.yml /etc/hathi/main.yml && \
+                   systemctl enable --now";
     let mut page = Runbook::open("from-patroni.md");
-    let [validate] = steps(&mut page, "Before you begin");
+    // tests/scripts/patroni-smoke runs these with a real systemd.
+    page.blocks("Try hathi on one standby");
+    page.blocks("Move one member at a time");
+    page.blocks("Go back to Patroni");
     let mut machines = Machines::new();
     let hosts = start_etcd(&mut machines).await;
     start_patroni(&mut machines, |_| json!({"etcd3": {"hosts": hosts}})).await;
-    machines.type_block(1, &validate.with("hathi ", "cd /; runuser -u postgres -- hathi ")).await;
-    let [replace, switch] = steps(&mut page, "Move one member at a time");
+    let validate = "cd /; runuser -u postgres -- hathi validate-config -i /etc/patroni/config.yml";
+    machines.run(1, validate).await;
     for n in ALL {
         if n == 1 {
-            machines.type_block(2, &switch.with("hathi", r"printf '\ndb2\n\ny\n' | hathi")).await;
+            machines.run(2, r"printf '\ndb2\n\ny\n' | hathi ctl switchover").await;
         }
-        machines.type_block(n, &replace).await;
+        machines.run(n, &format!("{replace} hathi@main && hathi ctl wait all-streaming")).await;
     }
     machines.is_healthy_under(2).await;
     machines.has(1, "TABLE orders", "7").await;
@@ -219,10 +225,10 @@ async fn from_patroni() {
         json!({"raft": {"self_addr": address(n), "partner_addrs": partners, "data_dir": data_dir, "password": "three"}})
     };
     start_patroni(&mut machines, raft).await;
-    let [pause, replace, resume] = steps(&mut page, "Move from Patroni's Raft");
+    let [pause, resume] = steps(&mut page, "Move from Patroni's Raft");
     machines.type_block(1, &pause).await;
     for n in ALL {
-        machines.type_block(n, &replace).await;
+        machines.run(n, &format!("{replace} --no-block hathi@main")).await;
     }
     for words in ["Leader", "db2", "db3", "Maintenance mode: on"] {
         machines.shows(1, "hathi ctl list", words).await;

@@ -6,37 +6,19 @@
     state: link
     follow: false
 
-- name: Leave the cluster in order
-  when: hathi_patroni.status.ActiveState == 'active'
-  block:
-    - name: Wait for the standbys before
-      hathi.postgresql.hathi:
-        cluster: "{{ hathi_cluster }}"
-        argv: [wait, all-streaming]
-        options: {timeout: "{{ hathi_timeout }}"}
-      when: not ansible_check_mode
+- name: Wait for the standbys before
+  hathi.postgresql.hathi:
+    cluster: "{{ hathi_cluster }}"
+    argv: [wait, all-streaming]
+    options: {timeout: "{{ hathi_timeout }}"}
+  when: not ansible_check_mode
 
-    - name: Find the leader again
-      ansible.builtin.import_tasks: role.yml
-
-    - name: Move the primary away
-      hathi.postgresql.hathi:
-        cluster: "{{ hathi_cluster }}"
-        argv: [switchover, --force]
-      when: hathi_leads and hathi_state.members | length > 1
-
-- name: Stop Patroni
-  ansible.builtin.systemd_service:
-    name: "{{ hathi_patroni_service }}"
-    state: stopped
-    enabled: false
-
-- name: Start hathi
-  ansible.builtin.systemd_service:
-    name: hathi@{{ hathi_cluster }}
-    state: started
-    enabled: true
-    no_block: true
+- name: Replace Patroni
+  ansible.builtin.command:
+    argv: [/usr/lib/hathi/replace-patroni, "{{ hathi_patroni_service }}"]
+  register: hathi_replaced
+  changed_when: "'runs hathi now' in hathi_replaced.stderr"
+  when: not hathi_has_own_service | default(false)
 
 - name: Wait for the standbys afterwards
   hathi.postgresql.hathi:

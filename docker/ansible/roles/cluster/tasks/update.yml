@@ -27,9 +27,12 @@
     boot_time_command: systemctl show --property UserspaceTimestamp
   when: hathi_reboot | bool
 
+- name: Find the service
+  ansible.builtin.import_tasks: service.yml
+
 - name: Restart the agent and PostgreSQL
   ansible.builtin.systemd_service:
-    name: hathi@{{ hathi_cluster }}
+    name: "{{ 'hathi@' ~ hathi_cluster if hathi_has_own_service else hathi_patroni_service }}"
     state: restarted
   when: not hathi_reboot | bool
 
