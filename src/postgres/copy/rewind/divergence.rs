@@ -10,11 +10,13 @@ use hathi_model::upstream::{LocalEnd, SourceHistory, TimelineEnd, Upstream};
 use hathi_pgclient::conninfo::ServerAddress;
 use hathi_pgclient::session::{ConnectTarget, Session, SqlError};
 use hathi_postgres_data_dir::blocking::run_blocking_until;
-use hathi_postgres_formats::file_bytes;
+use hathi_postgres_formats::backup_label::WalPosition;
 use hathi_postgres_formats::timeline_history::{history_name, oldest_log, parse};
+use hathi_postgres_formats::{backup_label, file_bytes};
 use hathi_postgres_server::sql::replication_protocol::ReplicationConnection;
 use hathi_postgres_server::waldump::end_of_last_record;
 use hathi_postgres_settings::PostgresSettings;
+use hathi_postgres_settings::last_start::RESTORE_COMMAND;
 use std::time::Duration;
 
 const OPERATION: &str = "asking for the history";
@@ -83,12 +85,28 @@ impl Rewinder {
                 let end = end_of_last_record(&self.server.settings(), timeline, lsn, by).await;
                 Some(LocalEnd { timeline, lsn, was_primary: true, checkpoint_end: end })
             }
+            ControlState::InProduction => self.start_of_backup(by).await,
             ControlState::StartingUp
             | ControlState::ShuttingDown
             | ControlState::InCrashRecovery
-            | ControlState::InProduction
             | ControlState::Unknown => None,
         }
+    }
+
+    /// Returns the start of a restored backup that can get its WAL only from a stream, which begins only after a
+    /// comparison with the leader. If the leader's history parts within the backup, the data never become consistent.
+    async fn start_of_backup(&self, by: Deadline) -> Option<LocalEnd> {
+        let settings = self.server.settings();
+        // The archive is tried first, because only data that have recovered can be rewound.
+        let has_archive =
+            settings.recovery_conf.get(RESTORE_COMMAND).is_some_and(|it| !it.is_empty());
+        if has_archive && self.supervisor.postmaster().is_none() {
+            return None;
+        }
+        let data_dir = settings.data_dir.clone();
+        let start = run_blocking_until(by, move || backup_label::redo_start_without_wal(&data_dir));
+        let WalPosition { timeline, lsn } = start.await??;
+        Some(LocalEnd { timeline, lsn, was_primary: false, checkpoint_end: None })
     }
 
     /// Queries a server that this one may follow, or be rewound to.
