@@ -35,6 +35,8 @@ pub struct CommandFiles {
     others: Vec<PathBuf>,
     /// Files of the operator, which the new user need not be able to read.
     inputs: Vec<PathBuf>,
+    /// The configuration may be a file that is not in its place yet, and has its future owner.
+    may_be_draft: bool,
 }
 
 impl CommandFiles {
@@ -46,6 +48,7 @@ impl CommandFiles {
             second_configuration: None,
             others: Vec::new(),
             inputs: Vec::new(),
+            may_be_draft: false,
         }
     }
 
@@ -56,7 +59,9 @@ impl CommandFiles {
         let Some(command) = command else { return Some(Self::new(Serve, of_agent)) };
         Some(match command {
             CliCommand::Ctl(arguments) => return Self::of_ctl(arguments),
-            CliCommand::ValidateConfig(args) => Self::new(Check, args.config.as_deref()),
+            CliCommand::ValidateConfig(args) => {
+                Self { may_be_draft: true, ..Self::new(Check, args.config.as_deref()) }
+            }
             CliCommand::RenewCertificate(args) => Self::new(Serve, Some(&args.config)),
             // Root leaves the node's file to the steps.
             CliCommand::SetFloatingAddress(args) if args.step.is_none() => return None,
@@ -112,11 +117,13 @@ impl CommandFiles {
             return Ok(());
         }
         let path = self.configuration.as_deref();
-        let of_file = match path {
+        let of_draft = path.filter(|_| self.may_be_draft).and_then(owner::read_ahead_draft);
+        let is_draft = of_draft.is_some();
+        let of_file = match path.filter(|_| !is_draft) {
             Some(path) => {
                 owner::owner_of(&parts_of(path)).with_context(|| path.display().to_string())?
             }
-            None => None,
+            None => of_draft,
         };
         // Root may check a file that is not in its place yet. A service has to read its file again.
         let is_read_ahead = of_file.is_none()
@@ -138,7 +145,7 @@ impl CommandFiles {
             // The guard is started through the agent's entry in /proc.
             set_dumpable_behavior(DumpableBehavior::Dumpable).context("prctl")?;
         }
-        if let Some(path) = path.filter(|_| !is_read_ahead).map(owner::resolve)
+        if let Some(path) = path.filter(|_| !is_read_ahead && !is_draft).map(owner::resolve)
             && access(&path, Access::READ_OK) == Err(Errno::ACCESS)
         {
             bail!(

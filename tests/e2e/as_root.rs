@@ -247,6 +247,30 @@ fn the_owner_is_the_user_who_can_change_the_path() {
     }
 }
 
+/// Ansible's `validate`, as in the playbooks of autobase: after a login as root, and as a user who calls `sudo`.
+#[test]
+fn a_draft_is_validated_as_its_future_owner() {
+    let it = Machine::new();
+    let text = it.node("postgres").to_string();
+    it.directory("stranger", (STRANGER, STRANGER), 0o700);
+    let of_root = it.file("private/.source.yml", &text, it.postgres(), 0o640);
+    let of_sudo = it.file("stranger/.source.yml", &text, it.postgres(), 0o640);
+    let link = it.link("stranger/link.yml", &of_root, it.postgres());
+    for (file, sudo, is_accepted) in [
+        (&of_root, 0, true),
+        (&of_sudo, STRANGER, true),
+        (&of_sudo, 0, false),
+        (&link, STRANGER, false),
+    ] {
+        let mut command = it.command(crate::hathi());
+        command.args(["--ignore-listen-port", "--validate-config"]).arg(file);
+        let output = command.env("SUDO_UID", sudo.to_string()).output().unwrap();
+        assert_eq!(output.status.success(), is_accepted, "{}: {}", file.display(), said(&output));
+        assert_eq!(it.users(), Vec::from_iter(is_accepted.then_some("postgres")));
+    }
+    assert!(said(&it.run("FILE", &of_root)).contains("the user postgres may not read it"));
+}
+
 #[test]
 fn a_file_of_root_is_used_as_the_user_of_what_it_names() {
     let it = Machine::new();

@@ -16,6 +16,7 @@ use std::ffi::CString;
 use std::fs::File;
 use std::io::{self, ErrorKind};
 use std::os::fd::AsRawFd;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, OnceLock};
 
@@ -223,6 +224,27 @@ pub fn read_ahead(path: &Path) {
     if let (Ok(path), Ok(mut files)) = (std::path::absolute(path), READ_AHEAD.lock()) {
         files.push((path, content));
     }
+}
+
+/// Reads ahead a file as Ansible presents it for a check: it has its future owner already, and lies in a private directory
+/// of the operator, who is root or has called `sudo`. Returns that owner. `None`: it is no such file.
+pub fn read_ahead_draft(path: &Path) -> Option<User> {
+    let path = std::path::absolute(path).ok()?;
+    let of_sudo = std::env::var("SUDO_UID").ok().and_then(|uid| uid.parse().ok());
+    let operator = owner_of(&[path.parent()?]).ok()?.map(|user| user.uid);
+    let is_private = path.parent()?.metadata().ok()?.mode() & 0o077 == 0;
+    if !is_private || operator.is_some() && operator != of_sudo {
+        return None;
+    }
+    // The owner is that of the open file, so no user gets the content of another.
+    let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
+    let mut file = File::from(rustix::fs::open(&path, flags, Mode::empty()).ok()?);
+    let metadata = file.metadata().ok().filter(|it| it.is_file() && it.mode() & 0o022 == 0)?;
+    let uid = Some(metadata.uid()).filter(|uid| *uid != 0 && Some(*uid) != operator)?;
+    let mut bytes = Vec::new();
+    let content = io::Read::read_to_end(&mut file, &mut bytes).map(|_| bytes);
+    READ_AHEAD.lock().ok()?.push((path, content));
+    Some(User::by_id(uid))
 }
 
 /// Reads a file that the command line names, or returns what [`read_ahead`] has read.
