@@ -1,6 +1,6 @@
 //! Tools that were written for Patroni, unchanged, through a switchover and the death of the primary's machine.
 
-use super::network_test::NetworkTest;
+use super::network_test::{NetworkTest, options};
 use super::{ETCD, on_machines};
 use hathi_test_support::floating_address::{ADDRESS, holders};
 use hathi_test_support::network::PG_PORT;
@@ -160,7 +160,9 @@ async fn addresses_lead_to_the_primary(test: &NetworkTest, dead: Option<usize>) 
 #[test]
 fn vip_manager_moves_the_address() {
     on_machines(3, |network| async move {
-        let mut test = NetworkTest::new(network, ETCD).await;
+        let mut options = options(&network, ETCD);
+        options.local = json!({"postgresql": {"listen": format!("0.0.0.0:{PG_PORT}")}});
+        let mut test = NetworkTest::with(network, options).await;
         let mut managers: Vec<_> = (0..3).map(|i| start_vip_managers(&test.cluster, i)).collect();
         addresses_lead_to_the_primary(&test, None).await;
         switch_over(&mut test).await;
