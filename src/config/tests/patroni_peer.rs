@@ -73,11 +73,6 @@ const INTENDED: &[(&str, &str, &str)] = &[
         "ignores the login beside",
     ),
     (
-        "file.etcd3.host = h ; PATRONI_ETCD3_USERNAME = u ; PATRONI_ETCD3_PASSWORD = p",
-        "store.login",
-        "ignores the login beside",
-    ),
-    (
         "file.kubernetes.labels.a = b ; file.namespace = /service/",
         "store.namespace",
         "if that is a valid name in Kubernetes",
@@ -160,7 +155,7 @@ fn ask_patroni(dir: &Path, documents: &[Value]) -> Value {
     let input = dir.join("documents.json");
     fs::write(&input, json!(documents).to_string()).unwrap();
     fs::create_dir(dir.join("log")).unwrap();
-    let output = Command::new(Path::new(&cache).join("patroni-4.1.5/bin/python"))
+    let output = Command::new(Path::new(&cache).join("patroni-4.1.6/bin/python"))
         .arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/patroni_peer.py"))
         .current_dir(dir)
         .stdin(File::open(input).unwrap())
