@@ -13,7 +13,7 @@ use crate::reports::cluster_report::{ClusterReport, Questions};
 use crate::reports::writes::{TOO_BUSY, Writes};
 use crate::reports::{reported_problem, roll_call};
 use chrono::Local;
-use hathi_dcs::ClusterView;
+use hathi_dcs::{ClusterView, MemberName};
 use hathi_ha::find_unmanaged_primary;
 use hathi_ha::survival::forecast;
 use hathi_model::event_log::{events_of, last_interruption};
