@@ -198,6 +198,13 @@ async fn each_leads_in_turn(store: Store, turns: &[usize]) {
                 .await;
         }
     }
+    // Patroni writes no events, so hathi tells both ends of a handover to it.
+    let told = format!("{} took over; writes stopped for ", cluster.nodes[1].name);
+    let listed = || async {
+        let lines = cluster.run_ctl(0, "events").await.1;
+        if lines.contains(&told) { Ok(()) } else { Err(lines) }
+    };
+    cluster.wait("the handover to Patroni among the events", listed).await;
     let written = writers.stop().await;
     check::verify(&cluster, &written, &[]).await;
     check::same_rows_everywhere(&cluster).await;

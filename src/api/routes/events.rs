@@ -266,7 +266,7 @@ fn status_summary(rendered: &RenderedResponses, now: Millis) -> serde_json::Valu
         "state": pg_status.state_text(),
         "role": pg_status.role.as_str(),
         "timeline": Timeline::to_wire(pg_status.timeline),
-        "leads": snapshot.holds_lease(now),
+        "leads": snapshot.holds_lease(now) && !snapshot.is_isolated,
         "demoting": snapshot.status.demoting,
         "pause": snapshot.shows_pause(now),
         "failsafe_mode_is_active": snapshot.failsafe_active(now),

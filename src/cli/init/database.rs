@@ -9,6 +9,7 @@ use super::plan::{NodePlan, TlsFiles};
 use super::report::WRITE;
 use crate::cli::{configuration_file, installation};
 use anyhow::{Context, ensure};
+use hathi_ctl::node_files;
 use hathi_dcs::Deadline;
 use hathi_pgclient::conninfo::Conninfo;
 use hathi_pgclient::session::{ConnectTarget, Session};
@@ -36,7 +37,8 @@ const RESERVED: [&str; 8] = [
 ];
 
 /// Accepts names that need no quotes in a URI or a path, and that SQL does not fold.
-pub fn check_name(name: &str) -> anyhow::Result<()> {
+pub fn check_option(args: &InitArgs) -> anyhow::Result<()> {
+    let Some(name) = args.database.as_deref() else { return Ok(()) };
     let is_plain = name.chars().all(|c| matches!(c, 'a'..='z' | '0'..='9' | '_' | '-'));
     ensure!(
         is_plain && name.len() <= 63 && name.starts_with(|c: char| c.is_ascii_lowercase()),
@@ -45,6 +47,23 @@ pub fn check_name(name: &str) -> anyhow::Result<()> {
     ensure!(
         !RESERVED.contains(&name) && !["pg_", "hathi_"].iter().any(|it| name.starts_with(it)),
         "--database: the name {name} is reserved; choose another one"
+    );
+    // Alone, the option must not found the cluster `main` beside the one that was meant.
+    let is_alone = args.cluster.is_none()
+        && args.file.is_none()
+        && args.address.is_none()
+        && args.join.is_none();
+    let clusters = Vec::from_iter(
+        node_files::list(Path::new(node_files::DIRECTORY))
+            .iter()
+            .map(|it| node_files::cluster_of(it)),
+    );
+    ensure!(
+        !is_alone
+            || clusters.is_empty()
+            || super::converge::is_set_up(&args.file_of(&args.cluster()?)?),
+        "--database: name the cluster with --cluster; this machine has {}",
+        clusters.join(", ")
     );
     Ok(())
 }
@@ -68,6 +87,11 @@ pub async fn run(args: &InitArgs, file: &Path, plan: Option<&NodePlan<'_>>) -> a
         let tls = TlsFiles::beside(file);
         let planned = plan.map(|it| it.connection_string(name, it.has_tls.then_some(&tls), &[]));
         if let Some(uri) = planned.or_else(saved) {
+            if args.join.is_some() {
+                args.report.print_line(format!(
+                    "\nThe member that creates the cluster makes the database. If one of them lacks --database, run `hathi init --yes --database {name}` afterwards."
+                ));
+            }
             return save(args, file, name, &uri, first["database"]["password"].as_str());
         }
     }
@@ -117,6 +141,15 @@ fn target(cluster: &Cluster) -> anyhow::Result<ConnectTarget> {
     Ok(target)
 }
 
+/// Fails where [`converge`] would refuse, and changes nothing.
+pub async fn check(args: &InitArgs, cluster: &Cluster) -> anyhow::Result<()> {
+    let Some(name) = &args.database else { return Ok(()) };
+    let session = Session::open(&target(cluster)?, deadline()).await.context("--database")?;
+    missing_for_database(&session, name, None, deadline()).await.context("--database")?;
+    session.close(deadline()).await;
+    Ok(())
+}
+
 /// Creates what is missing in a cluster that runs, which clients reach with `uri`, and saves the string beside `file`.
 pub async fn converge(
     args: &InitArgs,
@@ -138,14 +171,15 @@ pub async fn converge(
         args.report.change(("Created", "create"), format!("the {kind} {name}."), || Ok(()))?;
     }
     session.close(deadline()).await;
-    if role.is_some() {
-        return save(args, file, name, uri, Some(&derived));
+    if role.is_some() && args.report.dry_run {
+        return Ok(());
     }
     // A new secret leaves the role its password, so the files may know better.
     let saved = owner::read_to_string(&string_file(file, name)).unwrap_or_default();
     let saved = Conninfo::from_dsn(saved.trim()).and_then(|mut it| it.0.remove("password"));
     let first = cluster.node.document["bootstrap"]["database"]["password"].as_str();
     (target.login.username, target.dbname) = (Some(name.clone()), name.clone());
+    let saved = saved.filter(|_| role.is_none());
     let mut known = vec![saved.as_deref(), Some(&derived), first];
     known.dedup();
     for password in known.into_iter().flatten() {
@@ -157,8 +191,8 @@ pub async fn converge(
             Err(why) if why.is_wrong_password() => {}
             Err(why) => {
                 args.report
-                    .print_line(format!("warning: the login of {name} is not tested: {why}"));
-                return save(args, file, name, uri, saved.as_deref());
+                    .print_line(format!("warning: {name} cannot log in from here: {why}; check postgresql.pg_hba for your clients"));
+                return save(args, file, name, uri, Some(password));
             }
         }
     }

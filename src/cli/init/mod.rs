@@ -59,7 +59,7 @@ pub fn run(args: &InitArgs) -> anyhow::Result<()> {
         return backup::restore_data(args);
     }
     citus::check_options(args)?;
-    args.database.as_deref().map(database::check_name).transpose()?;
+    database::check_option(args)?;
     let args = &args.with_secret()?;
     let runtime = crate::cli::runtime().context("the runtime cannot be started")?;
     let result = runtime.block_on(async {
@@ -127,6 +127,10 @@ async fn create_node(args: &InitArgs, invitation: Option<join::Invitation>) -> a
     ensure!(
         candidate.is_none() || args.backup.backup.is_none(),
         "--backup: take the server over without it, and then run `hathi ctl backup --repository`"
+    );
+    ensure!(
+        candidate.is_none() || args.database.is_none(),
+        "--database: take the server over without it, and then run `hathi init --yes --database NAME`"
     );
     let args =
         &candidate.as_ref().map_or_else(|| args.clone(), |candidate| candidate.complete(args));

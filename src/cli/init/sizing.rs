@@ -37,6 +37,7 @@ fn group_limit(root: &Path, group: &str) -> Option<u64> {
     let files = Path::new(group.trim_start_matches('/')).ancestors().flat_map(|it| {
         [
             root.join(it).join("memory.max"),
+            root.join(it).join("memory.high"),
             root.join("memory").join(it).join("memory.limit_in_bytes"),
         ]
     });
@@ -55,9 +56,12 @@ fn memory(args: &InitArgs, cluster: &str) -> Option<(u64, Option<u64>)> {
     let group = if is_service { SLICE } else { own.unwrap_or_default() };
     let limit = group_limit(Path::new("/sys/fs/cgroup"), group).unwrap_or(u64::MAX);
     let mut show = Command::new("systemctl");
-    show.args(["show", "--value", "-p", "MemoryMax", &format!("hathi@{cluster}")]);
+    show.args(["show", "--value", "-p", "MemoryMax,MemoryHigh", &format!("hathi@{cluster}")]);
     let shown = is_service.then(|| String::from_utf8(show.output().ok()?.stdout).ok()).flatten();
-    Some((limit.min(kilobytes << 10), shown.and_then(|it| it.trim().parse().ok())))
+    Some((
+        limit.min(kilobytes << 10),
+        shown.and_then(|it| it.lines().filter_map(|it| it.parse().ok()).min()),
+    ))
 }
 
 /// Returns the `text` of a node's `file` with the sizes for this machine, and the lines that tell them. `None`: the file
@@ -100,7 +104,7 @@ pub fn fit(args: &InitArgs, file: &Path, text: &str, is_new: bool) -> Option<(St
     let part =
         if servers > 1 { format!(", as one of {servers} servers here") } else { String::new() };
     let mut told = format!(
-        "Defaults for {share} of memory and {disk} of disk{part}: {}. A value that you set overrides them.",
+        "Defaults for {share} of memory and {disk} of disk{part}: {}. A value in postgresql.parameters overrides them.",
         values.join(", ")
     );
     for (path, _) in others.iter().filter(|(_, it)| is_new && it["postgresql"][KEY].is_object()) {
@@ -156,6 +160,7 @@ mod tests {
             ("a/b/memory.max", "max\n", None),
             ("a/memory.max", "900\n", Some(900)),
             ("c/memory.max", "1\n", Some(900)),
+            ("a/b/memory.high", "850\n", Some(850)),
             ("memory/memory.limit_in_bytes", "800\n", Some(800)),
         ] {
             let file = root.path().join(file);

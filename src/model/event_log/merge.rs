@@ -35,6 +35,7 @@ impl ClusterEvent {
         if self.kind == EventKind::Switchover && self.commits_lost.is_some() {
             return;
         }
+        self.commits_lost = open.commits_lost.filter(|is_lost| *is_lost).or(self.commits_lost);
         // A stall is noticed late. A stop and a crash are not.
         let at = if open.kind == EventKind::Interruption { open.at.min(self.at) } else { open.at };
         if self.member.is_none() {
@@ -213,6 +214,19 @@ mod tests {
             ClusterEvent { member: None, at: at(103), writes_stopped_ms: None, ..failover() };
         let expected = ["it crashed; writes stopped for 3 s"];
         assert_eq!(written(&[open(100, EventKind::Restart, "b"), entry]), expected);
+    }
+
+    #[test]
+    fn a_loss_stays_on_record_whoever_tells_the_end() {
+        let forced =
+            ClusterEvent { commits_lost: Some(true), ..open(100, EventKind::Failover, "a") };
+        let started =
+            ClusterEvent { member: None, at: at(103), writes_stopped_ms: None, ..failover() };
+        let expected =
+            "it crashed; b took over; writes stopped for 3 s; confirmed commits may be lost";
+        assert_eq!(written(&[forced.clone(), started]), [expected]);
+        let unseen = ClusterEvent { ended_at: Some(forced.at), ..forced.clone() };
+        assert_eq!(written(&[forced, unseen]), ["it crashed; confirmed commits may be lost"]);
     }
 
     #[test]

@@ -221,6 +221,8 @@ fn present(view: &ClusterView) -> BTreeSet<MemberName> {
     names
         .chain(witnesses.map(|it| it.name.as_str().into()))
         .filter(|it| !view.is_gone(it))
+        // After an outage of the store, the lock may come before the record.
+        .chain(view.leader_name().cloned())
         .collect()
 }
 

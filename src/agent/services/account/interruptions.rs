@@ -58,6 +58,7 @@ struct Outage {
     is_told: bool,
     /// The last view before this member had the lock.
     election: Option<Arc<ClusterView>>,
+    locked_at: Option<Millis>,
     /// The restore or upgrade that was under way.
     operation: Option<&'static str>,
     /// The local server has been seen as no primary.
@@ -200,23 +201,20 @@ impl Interruptions {
                 own,
                 is_told: false,
                 election: None,
+                locked_at: None,
                 operation: None,
                 was_down: false,
                 ended_at: None,
             });
         }
         if is_led {
-            let has_advanced = matches!(&self.last_good, LastGood::Followed(good) if good.status.optime != view.status.optime);
-            let streams =
-                matches!(&snapshot.postgres.server, ServerStatus::Standby(it) if it.streaming);
-            let (open, down_since) =
-                (self.tell(), self.down_since.filter(|_| !has_advanced && !streams));
-            *self = Self { last_good: LastGood::Followed(view.clone()), outage: None, down_since };
-            return open;
+            return self.follow(snapshot, view);
         }
         let outage = self.outage.as_mut()?;
         if view.leader_name() != Some(me) {
             outage.election = Some(view.clone());
+        } else {
+            outage.locked_at.get_or_insert(now);
         }
         if let Some(own) = outage
             .own
@@ -234,8 +232,47 @@ impl Interruptions {
         match ended_at {
             Some(end) => self.close(snapshot, view, end),
             None if self.is_young(now) => None,
-            None => self.tell(),
+            None => self.tell().or_else(|| self.tell_takeover(snapshot, view)),
         }
+    }
+
+    /// Notes that another member leads, and returns this member's own interruption.
+    fn follow(&mut self, snapshot: &Snapshot, view: &Arc<ClusterView>) -> Option<ClusterEvent> {
+        let patroni = view.leader_member().filter(|it| it.data.agent.is_none());
+        let entry = match (self.outage.as_ref().and_then(|it| it.own.clone()), patroni) {
+            // It will not tell the end. Only in a handover has this member seen that without delay.
+            (Some(own), Some(leader)) => {
+                let (end, is_seen) = (Utc::now(), own.kind == EventKind::Switchover);
+                let writes_stopped_ms =
+                    (end - own.at).num_milliseconds().try_into().ok().filter(|_| is_seen);
+                Some(ClusterEvent {
+                    new_leader: Some(leader.name.clone()),
+                    ended_at: Some(end),
+                    writes_stopped_ms,
+                    ..own
+                })
+            }
+            _ => self.tell(),
+        };
+        let has_advanced = matches!(&self.last_good, LastGood::Followed(good) if good.status.optime != view.status.optime);
+        let streams =
+            matches!(&snapshot.postgres.server, ServerStatus::Standby(it) if it.streaming);
+        let down_since = self.down_since.filter(|_| !has_advanced && !streams);
+        *self = Self { last_good: LastGood::Followed(view.clone()), outage: None, down_since };
+        entry
+    }
+
+    /// Returns, once, the change to this leader if its commits still wait, as they do after a forced failover.
+    fn tell_takeover(&mut self, snapshot: &Snapshot, view: &ClusterView) -> Option<ClusterEvent> {
+        let (LastGood::Followed(good), Some(outage), now) =
+            (&self.last_good, &mut self.outage, boottime())
+        else {
+            return None;
+        };
+        outage.locked_at.filter(|at| !outage.is_told && now.since(*at) >= QUIET_MS)?;
+        let entry = describe_takeover(snapshot, good, view, outage, now, false)?;
+        outage.is_told = true;
+        Some(ClusterEvent { stops_writes: true, writes_stopped_ms: None, ..entry })
     }
 
     /// Returns the beginning of this member's own interruption, once.
@@ -290,13 +327,16 @@ impl Interruptions {
                 Some(describe_takeover(snapshot, good, view, outage, end, is_complete)?)
             }
             // This agent has not seen the beginning.
-            (None, LastGood::Unknown | LastGood::Served(_)) => {
-                let last = events_of(view).into_iter().rfind(|it| it.stops_writes);
+            (None, _) if outage.was_down => {
                 let entry =
                     ClusterEvent::new(wall(end), EventKind::Restart, "the cluster was started");
-                let counts = outage.was_down || last.is_some_and(|it| it.is_open_interruption());
-                counts.then(|| ClusterEvent { new_leader: Some(me.clone()), ..entry })
+                Some(ClusterEvent { new_leader: Some(me.clone()), ..entry })
             }
+            // Nor the end, which may be long ago.
+            (None, _) => events_of(view)
+                .into_iter()
+                .rfind(|it| it.stops_writes)
+                .filter(|it| it.is_open_interruption()),
         };
         // The cluster may have worked without this member.
         let last_end =

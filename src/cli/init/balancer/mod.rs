@@ -50,6 +50,7 @@ pub async fn run(args: &InitArgs, choice: Choice) -> anyhow::Result<()> {
     let (address, writes) = choose_address(args, present.as_ref(), of_node)?;
     let cluster = Cluster::ask(node, chain).await?;
     cluster.check_primary().await?;
+    database::check(args, &cluster).await?;
     if balancer == Balancer::Haproxy {
         cluster.check_untrusted(writes.ip())?;
     }
