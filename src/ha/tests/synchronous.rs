@@ -493,12 +493,13 @@ fn a_second_promotion_forgets_the_position_of_the_first() {
     scene.loop_state.sync.mark = Lsn(500);
     let came = scene.cycle();
     assert_eq!(came.task, Some(Task::Promote), "{came:?}");
-    assert_eq!(records(&scene).1, "b", "the names are the same again");
+    assert!(came.did(SetSyncNames(Some("b"))), "the names are the same again: {came:?}");
     scene.loop_state.task = None;
     let mut scene = scene.later(500).set(|script| {
         script.pg.server = ServerStatus::Primary { timeline: Timeline(2), lsn: Lsn(1000) };
         (script.pg.role, script.pg.is_primary) = (hathi_dcs::Role::Primary, true);
         script.view.leader = Some(Leader { name: "a".into(), version: Version(2) });
+        script.pg.replication.names = "b".into();
         script.pg.replication.senders = streaming(&[("b", 900)]);
     });
     let came = scene.cycle();
