@@ -3,7 +3,7 @@
 use super::faults::{
     LONG_TTL, all_are_synchronous, assert_never_logged, end_leases, execute, forbid_failover,
     has_marks, key_has, leads, leave_canary, lose, mark, power_off, prepare, reject, start,
-    start_leader,
+    start_leader, start_standbys,
 };
 use super::problems::{set_mode, shows};
 use hathi_test_support::wait::PATIENCE;
@@ -26,26 +26,38 @@ async fn the_replication_login_is_enough_to_follow() {
     }
 }
 
-/// As after Pigsty's restore: the standby's data are a backup without WAL, and no `restore_command` is configured.
+/// As after Pigsty's restore: the standbys' data are a backup without WAL, and no `restore_command` is configured.
+/// One of them is first started in vain, which changes its control file.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_backup_without_wal_gets_it_from_the_leader() {
-    let mut cluster = prepare(2, json!({})).await;
+    let mut cluster = prepare(3, json!({})).await;
     start(&mut cluster).await;
-    cluster.stop_agent(1).await;
-    let data = cluster.nodes[1].data();
-    fs::remove_dir_all(&data).expect("the old data");
     let source = format!("postgres://replicator:dummy-repl@{}", cluster.nodes[0].pg());
-    let mut backup = cluster.nodes[0].client("pg_basebackup");
-    backup.args(["-c", "fast", "-X", "none", "-N", "-d", &source, "-D"]).arg(&data);
-    osuser::as_server(backup.as_std_mut());
-    assert!(backup.status().await.expect("pg_basebackup runs").success());
-    let canary = leave_canary(&cluster, 1);
-    cluster.start_agent(1);
-    assert_eq!(cluster.healthy().await, 0, "{}", cluster.report());
+    let mut canaries = Vec::new();
+    for i in [1, 2] {
+        cluster.stop_agent(i).await;
+        let data = cluster.nodes[i].data();
+        fs::remove_dir_all(&data).expect("the old data");
+        let mut backup = cluster.nodes[0].client("pg_basebackup");
+        backup.args(["-c", "fast", "-X", "none", "-N", "-d", &source, "-D"]).arg(&data);
+        osuser::as_server(backup.as_std_mut());
+        assert!(backup.status().await.expect("pg_basebackup runs").success());
+        canaries.push(leave_canary(&cluster, i));
+    }
+    fs::write(cluster.nodes[2].log(), "").expect("the log");
+    cluster.change_file(2, |file| file["tags"]["nostream"] = json!(true));
+    cluster.start_agent(2);
+    cluster.logged(2, "waiting for WAL to become available").await;
+    cluster.stop_agent(2).await;
+    cluster.change_file(2, |file| file["tags"]["nostream"] = json!(false));
+
+    start_standbys(&mut cluster).await;
     mark(&cluster, 0, "later").await;
-    has_marks(&cluster, 1, "first later").await;
-    assert!(canary.exists(), "the data were replaced: {}", cluster.report());
-    assert_never_logged(&cluster, 1, "has made no progress");
+    for (i, canary) in (1..).zip(canaries) {
+        has_marks(&cluster, i, "first later").await;
+        assert!(canary.exists(), "the data were replaced: {}", cluster.report());
+        assert_never_logged(&cluster, i, "has made no progress");
+    }
 }
 
 /// The primary of another cluster gets both addresses of the dead leader. It even has the same scope and name.

@@ -71,6 +71,10 @@ impl Rewinder {
         let control = self.data_dir.control_data(by).await?;
         let lsn = control.min_recovery_end;
         let replayed = control.min_recovery_timeline.filter(|_| lsn > Lsn(0));
+        // The control file is still that of the backup's source, whatever state a start has left in it.
+        if control.has_backup_label && replayed.is_none() {
+            return self.start_of_backup(by).await;
+        }
         match control.state {
             ControlState::ShutDownInRecovery | ControlState::InArchiveRecovery
                 if replayed.is_some() =>
@@ -85,10 +89,10 @@ impl Rewinder {
                 let end = end_of_last_record(&self.server.settings(), timeline, lsn, by).await;
                 Some(LocalEnd { timeline, lsn, was_primary: true, checkpoint_end: end })
             }
-            ControlState::InProduction => self.start_of_backup(by).await,
             ControlState::StartingUp
             | ControlState::ShuttingDown
             | ControlState::InCrashRecovery
+            | ControlState::InProduction
             | ControlState::Unknown => None,
         }
     }
