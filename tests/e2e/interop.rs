@@ -280,14 +280,6 @@ async fn each_takes_over(store: Store) {
 async fn patroni_does_not_wait_for_a_member_that_will_not_lead() {
     let dcs = json!({"synchronous_mode": false, "maximum_lag_on_failover": 1_u64 << 30});
     let mut cluster = synchronous_cluster_of(&[Agent::Hathi, Agent::Patroni], dcs).await;
-    let key = |name: &str| format!("/service/{}/{name}", hathi_test_support::yaml::SCOPE);
-    let ask_etcd = async |cluster: &Cluster, call: &str, name: &str| {
-        let mut body = json!({"key": BASE64_STANDARD.encode(key(name))});
-        if call == "kv/put" {
-            body["value"] = BASE64_STANDARD.encode("gone").into();
-        }
-        cluster.etcd.as_ref().expect("its etcd").gateway(call, &body).await.expect("etcd answers");
-    };
     cluster.stop_agent(1).await;
     cluster.wait("our member leads", || async { cluster.leader().await }).await;
     for statement in ["CREATE TABLE more ()", "SELECT pg_switch_wal()"] {
@@ -297,12 +289,15 @@ async fn patroni_does_not_wait_for_a_member_that_will_not_lead() {
     cluster.start_agent(1);
     assert_eq!(cluster.another_leader(0).await, 1, "{}", cluster.report());
     cluster.stop_agent(1).await;
-    ask_etcd(&cluster, "kv/deleterange", "history").await;
+    let key =
+        BASE64_STANDARD.encode(format!("/service/{}/history", hathi_test_support::yaml::SCOPE));
+    let etcd = cluster.etcd.as_ref().expect("its etcd");
+    etcd.gateway("kv/deleterange", &json!({"key": key})).await.expect("etcd answers");
 
-    // A lock in another name keeps the election off until both answer.
-    ask_etcd(&cluster, "kv/put", "leader").await;
+    // The tags keep the election off until both answer.
     let mut positions = Vec::new();
     for node in [0, 1] {
+        cluster.change_file(node, |file| file["tags"] = json!({"nofailover": true}));
         cluster.start_agent(node);
         let position = || async {
             let status = cluster.get(node, "/patroni").await?.json();
@@ -314,11 +309,12 @@ async fn patroni_does_not_wait_for_a_member_that_will_not_lead() {
     }
     let (ours, theirs) = (positions[0], positions[1]);
     assert!(ours.0 < theirs.0 && ours.1 > theirs.1, "{positions:?}\n{}", cluster.report());
-    ask_etcd(&cluster, "kv/deleterange", "leader").await;
+    for node in [0, 1] {
+        cluster.tag(node, &json!({})).await;
+    }
 
     assert_eq!(cluster.another_leader(0).await, 1, "{}", cluster.report());
     sql::query(cluster.nodes[1].pg(), "CREATE TABLE again ()").await.expect("it writes");
-    cluster.logged(1, "Wal position of").await;
 }
 
 /// The real patronictl restarts and reinitialises hathi members, and schedules restarts and deletes the

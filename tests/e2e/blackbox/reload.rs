@@ -265,7 +265,8 @@ async fn pg_hosts_gives_the_certificate_on_19() {
         json!({"config_dir": dir.join("etc"), "parameters": {"ssl": "on", "ssl_sni": "on"}});
     cluster.change_file(0, |file| {
         hathi_test_support::yaml::merge(&mut file["postgresql"], &section);
-        file["bootstrap"]["dcs"]["postgresql"]["pg_hosts"] = json!([line("one.example")]);
+        file["bootstrap"]["dcs"]["postgresql"]["pg_hosts"] =
+            json!([line("/no_sni/"), line("one.example")]);
     });
     cluster.start_agent(0);
     cluster.healthy().await;
@@ -278,7 +279,7 @@ async fn pg_hosts_gives_the_certificate_on_19() {
     };
     assert_eq!(connects("one.example").await, Ok(()), "{}", cluster.report());
     assert!(connects("two.example").await.is_err());
-    let patch = json!({"postgresql": {"pg_hosts": [line("two.example")]}});
+    let patch = json!({"postgresql": {"pg_hosts": [line("/no_sni/"), line("two.example")]}});
     assert_eq!(cluster.send(0, "PATCH", "/config", patch).await.expect("an answer").status, 200);
     cluster.wait("the other name", || connects("two.example")).await;
 }
