@@ -413,8 +413,11 @@ fn root_cause(error: &(dyn std::error::Error + 'static)) -> String {
     while let Some(inner) = cause.source() {
         cause = inner;
     }
-    if cause.is::<tokio::time::error::Elapsed>() {
-        "no connection in time".to_owned()
+    if cause
+        .downcast_ref::<std::io::Error>()
+        .is_some_and(|it| it.kind() == std::io::ErrorKind::TimedOut)
+    {
+        "no answer in time".to_owned()
     } else {
         cause.to_string()
     }

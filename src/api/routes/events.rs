@@ -271,6 +271,7 @@ fn status_summary(rendered: &RenderedResponses, now: Millis) -> serde_json::Valu
         "pause": snapshot.shows_pause(now),
         "failsafe_mode_is_active": snapshot.failsafe_active(now),
         "store_answers": snapshot.valid_view(now).is_some(),
+        "primary_is_silent": snapshot.heartbeats.primary_silent_since().is_some(),
         "task": snapshot.status.task,
         "problems": snapshot.problems,
         "pending_restart": !snapshot.postgres.pending_restart.is_empty(),

@@ -41,9 +41,9 @@ pub async fn run(context: &Context<'_>, arguments: &EventsArguments) -> Result<O
         Err(error @ CtlError::NoStore(_)) => {
             let copy = roll_call::last_known_view(context, &name).await;
             let copy = copy.filter(|it| it.events.is_some()).ok_or(error)?;
-            context
-                .console
-                .warn("the store does not answer, so this is the last list that a member has");
+            context.console.print_notice(
+                "The store does not answer, so this is the last list that a member has.",
+            );
             vec![(None, copy)]
         }
         Err(error) => return Err(error),

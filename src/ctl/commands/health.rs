@@ -9,8 +9,8 @@ use crate::model::cluster_health::{
 use crate::model::dynamic_settings::is_paused;
 use crate::model::groups::{Groups, label, line_about};
 use crate::outcome::{CtlError, Outcome};
-use crate::reports::cluster_report::{ClusterReport, Questions};
-use crate::reports::writes::{TOO_BUSY, Writes};
+use crate::reports::cluster_report::{ClusterReport, Questions, UNKNOWN_STATE};
+use crate::reports::writes::Writes;
 use crate::reports::{reported_problem, roll_call};
 use chrono::Local;
 use hathi_dcs::{ClusterView, MemberName};
@@ -199,11 +199,15 @@ fn judge(report: &ClusterReport<'_>) -> Verdict {
     let survival = SurvivalDocument::of(view);
     let (mut health, mut findings) = assess_health(view, &survival);
     let reported = reported_problem::describe(report);
-    let down = describe_stopped_leader(report).filter(|_| health < Health::NoLeader);
-    if reported.stops_writes || down.is_some() {
+    if reported.stops_writes {
         health = Health::NoWrites;
     }
-    findings.extend(down);
+    if let Some((worse, why)) =
+        describe_stopped_leader(report).filter(|_| health < Health::NoLeader)
+    {
+        health = worse;
+        findings.push(why);
+    }
     // The records promise too much while a member is dead and its record has not expired.
     let is_in_doubt = reported.stops_writes || !reported.silent.is_empty();
     if reported.names_gone_members {
@@ -238,14 +242,20 @@ fn judge(report: &ClusterReport<'_>) -> Verdict {
 }
 
 /// The record of the leader may be a cycle old, and never shows a short recovery after a crash.
-fn describe_stopped_leader(report: &ClusterReport<'_>) -> Option<String> {
+fn describe_stopped_leader(report: &ClusterReport<'_>) -> Option<(Health, String)> {
     let leader = report.members.iter().find(|it| Some(&it.name) == report.view.leader_name())?;
-    let status =
-        leader.status.as_ref().ok().filter(|it| !it.is_running() && it.state != TOO_BUSY)?;
-    Some(format!(
-        "{} has the leader lock, but its PostgreSQL is not running (state: {})",
-        leader.name, status.state
-    ))
+    let (name, state) =
+        (&leader.name, &leader.status.as_ref().ok().filter(|it| !it.is_running())?.state);
+    Some(if state == UNKNOWN_STATE {
+        (Health::Degraded, format!("{name} gets no answer from its PostgreSQL"))
+    } else {
+        (
+            Health::NoWrites,
+            format!(
+                "{name} has the leader lock, but its PostgreSQL is not running (state: {state})"
+            ),
+        )
+    })
 }
 
 /// Describes the last stop of writes. In a degraded cluster it gives way to the findings, unless its member is still away.
@@ -411,7 +421,7 @@ mod tests {
                 json!({"state": "starting"}),
                 "Writes do not work; p1 has the leader lock, but",
             ),
-            (vec![], json!({"state": "unknown"}), "Writes work on p1."),
+            (vec![], json!({"state": "unknown"}), "Writes may not work on p1; p1 gets no answer"),
             (
                 vec![("config", Some(read_only))],
                 primary(&[]),

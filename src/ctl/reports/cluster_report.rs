@@ -4,6 +4,7 @@ use super::clock_reading::ClockReading;
 use super::member_status::{DIAGNOSTICS_PATH, OTHER_SERVER, request_status};
 use crate::connection::{MemberClient, MemberError};
 use crate::model::dynamic_settings;
+use crate::operations::wait::Wait;
 use hathi_dcs::{ClusterView, Member, MemberName};
 use hathi_model::peers::Probe;
 use hathi_model::problem::ProblemKind;
@@ -13,12 +14,16 @@ use hathi_tasks::join_all;
 use http::{Method, StatusCode};
 use std::time::Duration;
 
+/// The state of a server that is busy, hangs, or recovers from a crash.
+pub const UNKNOWN_STATE: &str = "unknown";
+const RETRY_PAUSE: Duration = Duration::from_millis(200);
+
 /// What the members are asked. A duration bounds the wait for each answer more than `--time-limit` does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Questions {
     /// The status that the agent has in memory, for which it waits neither for PostgreSQL nor for a check.
     Problems(Duration),
-    /// The same, but a new status of the leader.
+    /// The same, but a new status of the leader, whose server has the whole time to answer its agent.
     Writes(Duration),
     /// A new status, and the decisions.
     Decisions(Option<Duration>),
@@ -111,10 +116,10 @@ async fn ask(
     member: &Member,
     questions: Questions,
 ) -> MemberReport {
+    let is_awaited =
+        matches!(questions, Questions::Writes(_)) && view.leader_name() == Some(&member.name);
     let (path, limit) = match questions {
-        Questions::Writes(limit) if view.leader_name() == Some(&member.name) => {
-            ("patroni", Some(limit))
-        }
+        Questions::Writes(limit) if is_awaited => ("patroni", Some(limit)),
         Questions::Problems(limit) | Questions::Writes(limit) => ("health", Some(limit)),
         Questions::Decisions(limit) => ("patroni", limit),
         Questions::Diagnostics => (DIAGNOSTICS_PATH, None),
@@ -130,8 +135,14 @@ async fn ask(
         let answer = get(questions == Questions::Diagnostics, path).await;
         answer.ok().map(|answer| answer.status == StatusCode::OK)
     };
+    let status =
+        Wait::every(RETRY_PAUSE).at_most(limit.unwrap_or_default()).until_some(async |wait| {
+            let answer = within(limit, request_status(client, member, path)).await;
+            let is_unknown = answer.as_ref().is_ok_and(|it| it.0.state == UNKNOWN_STATE);
+            (!is_awaited || !is_unknown || wait.is_over()).then_some(answer)
+        });
     let (status, decisions, is_alive, is_primary, is_replica) = tokio::join!(
-        within(limit, request_status(client, member, path)),
+        status,
         get(matches!(questions, Questions::Decisions(_)), ALL_DECISIONS_PATH),
         passes("liveness"),
         passes(primary_path(view)),

@@ -13,9 +13,6 @@ use std::fmt;
 /// The problems of a leader with which some or all of its clients cannot write.
 const OBSTACLES: [ProblemKind; 6] =
     [CommitWait, Connections, FloatingAddress, ReadOnly, Sessions, Unresponsive];
-/// The state of a server that has not answered its agent at once. If it hangs, it soon has a problem too.
-pub const TOO_BUSY: &str = "unknown";
-
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Writes {
     /// The leader itself has said that it is a running primary.
@@ -39,10 +36,7 @@ impl Writes {
             return Self::Stopped;
         };
         let is_seen = report.members.iter().filter(|it| it.name == name).any(|leader| {
-            leader
-                .status
-                .as_ref()
-                .is_ok_and(|status| status.is_leading() || status.state == TOO_BUSY)
+            leader.status.as_ref().is_ok_and(|status| status.is_leading())
                 && OBSTACLES.iter().all(|kind| leader.problem(*kind).is_none())
         });
         match (is_seen, is_standby_cluster(report.view)) {

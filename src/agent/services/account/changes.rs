@@ -163,12 +163,18 @@ fn of_kept_wal(line: &str, me: &MemberName, now: DateTime<Utc>) -> Option<Cluste
 
 fn of_cluster(before: &ClusterView, view: &ClusterView, now: DateTime<Utc>) -> Vec<ClusterEvent> {
     let mut entries = of_members(before, view, now);
+    // A store that was emptied gets the list back, as it does the other records.
+    if view.events.is_none() {
+        entries.extend(events_of(before));
+    }
     if let (Some(old), Some(new)) = (&before.config, &view.config)
         && old.value != new.value
     {
         // The values may be secrets.
         let keys = changed_keys(&old.value, &new.value);
+        let follows = |view| ClusterSettings::stored(view).standby_cluster.is_some();
         let what = match (keys == ["pause"], ClusterSettings::stored(view).pause) {
+            _ if follows(before) && !follows(view) => "the standby cluster was promoted".to_owned(),
             (true, true) => "the cluster was paused".to_owned(),
             (true, false) => "the cluster was resumed".to_owned(),
             (false, _) => shorten(&format!("the configuration was changed: {}", keys.join(", "))),
@@ -182,8 +188,12 @@ fn of_cluster(before: &ClusterView, view: &ClusterView, now: DateTime<Utc>) -> V
     if let Some(old) = before.leader_name().filter(|old| Some(*old) != view.leader_name())
         && ClusterSettings::stored(view).standby_cluster.is_some()
     {
-        let entry =
-            about(old, now, EventKind::Failover, format!("{old} ceased to be the standby leader"));
+        let kind = if before.pending_failover().is_some() {
+            EventKind::Switchover
+        } else {
+            EventKind::Failover
+        };
+        let entry = about(old, now, kind, format!("{old} ceased to be the standby leader"));
         entries.push(ClusterEvent { new_leader: view.leader_name().cloned(), ..entry });
     }
     // A key that has been put back into an empty DCS tells nothing new.
@@ -264,6 +274,8 @@ fn of_backup(result: &BackupResult) -> ClusterEvent {
     };
     ClusterEvent {
         why: failure.as_deref().map(shorten).or(reason),
+        // No operator's request may be taken for the cause.
+        asked_by: run.request.is_none().then(|| "the agents".to_owned()),
         ended_at: seconds.and_then(|it| {
             run.started.checked_add_signed(TimeDelta::try_seconds(it.try_into().ok()?)?)
         }),
@@ -350,6 +362,14 @@ mod tests {
         assert_eq!(told(only_b, &[]), ["b is gone"]);
         assert_eq!(told(&[], &[b.clone(), ("events", gone)]), ["b is back"]);
         assert_eq!(told(only_b, &[("operation", removed)]), ["b was removed"]);
+    }
+
+    #[test]
+    fn an_emptied_store_gets_the_list_back() {
+        let events =
+            [("events", json!([{"at": Utc::now(), "kind": "member", "what": "b joined"}]))];
+        assert_eq!(told(&events, &[]), ["b joined"]);
+        assert_eq!(told(&events, &events), [""; 0]);
     }
 
     #[test]

@@ -408,7 +408,8 @@ fn describe_takeover(
         _ if handover.is_some() => Some(lacks_last_wal(view, old)),
         Some(LEADER_LOST) => Some(!is_proven),
         Some(BY_OPERATOR) => Some(true),
-        Some(_) | None => None,
+        // In a pause the operator has promoted this server.
+        Some(_) | None => snapshot.settings.pause.then_some(true),
     };
     let (kind, what, why) = match (outage.operation, cause) {
         (Some(why), _) => (EventKind::Interruption, format!("{old} stopped PostgreSQL"), Some(why)),

@@ -81,8 +81,9 @@ impl Account {
                 entry.kind,
                 EventKind::Failover | EventKind::Crash | EventKind::Interruption
             );
-            // A request has no text.
-            if is_failure && !entry.what.is_empty() {
+            // A request has no text, and an old entry is one that the store has lost.
+            let is_new = entry.ended_at.is_none_or(|end| (Utc::now() - end).num_minutes() == 0);
+            if is_failure && is_new && !entry.what.is_empty() {
                 tracing::warn!("{}", entry.text());
             }
             self.note(Note::Entry(Box::new(entry)));
