@@ -199,7 +199,9 @@ async fn a_node_moves_dies_and_is_removed() {
         says(&cluster, leader, "dcs status", 0, &address).await.contains("3 of 3 voters answer")
     );
     cluster.healthy().await;
-    assert!(cluster.run_ctl(leader, "doctor").await.1.contains("raft.partner_addrs: differs"));
+    assert!(
+        cluster.run_ctl(leader, "doctor --all").await.1.contains("raft.partner_addrs: differs")
+    );
 
     cluster.kill_node(lost);
     let warning =

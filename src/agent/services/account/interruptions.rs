@@ -37,6 +37,8 @@ pub enum Alarm {
     Crash,
     /// No commit has passed for so many milliseconds.
     Stall(StallCause, u64),
+    /// The primary has begun to hear neither its standbys nor the store.
+    Isolation,
 }
 
 /// The last state in which the cluster had a working leader, as this member has seen it.
@@ -144,7 +146,7 @@ fn find_onset(
         (now, crashed("one of its processes has ended abnormally"))
     } else if let Some(Alarm::Stall(cause, ms)) = alarm {
         (now.minus(ms).max(served), stalled(cause.describe()))
-    } else if snapshot.is_isolated {
+    } else if alarm == Some(Alarm::Isolation) {
         let at = now.minus(snapshot.settings.fast_failover_timeout_ms).max(served);
         (at, stalled("it hears neither its standbys nor the store"))
     } else if matches!(server, Some(ServerStatus::Primary { .. })) && !can_confirm(&pg.replication)

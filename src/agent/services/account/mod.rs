@@ -109,9 +109,13 @@ impl Account {
             self.state.lock().interruptions.down_since = written.map(Into::into);
         }
         let mut snapshots = self.parts.snapshots.clone();
-        let (mut alarm, mut awaited) = (None, None);
+        let (mut alarm, mut awaited, mut was_isolated) = (None, None, false);
         loop {
             let snapshot = snapshots.borrow_and_update().clone();
+            // The isolation ends only some rounds after commits pass again.
+            if !std::mem::replace(&mut was_isolated, snapshot.is_isolated) && was_isolated {
+                alarm.get_or_insert(Alarm::Isolation);
+            }
             let (entries, problems, pause) = {
                 let State { interruptions, changes, .. } = &mut *self.state.lock();
                 let (mut entries, problems) = changes.observe(&snapshot, alarm, Utc::now());
