@@ -438,8 +438,7 @@ keys! {
             "list of lines | | reload | The whole of `pg_hba.conf` and of `pg_ident.conf`. Without lines the agent \
              leaves the file alone.";
         Both "postgresql.pg_hosts": List = "[]" =>
-            "list of lines | | reload | The same for `pg_hosts.conf` of PostgreSQL 19. The agent needs the host `*` \
-             or `/no_sni/`.";
+            "list of lines | | reload | The same for `pg_hosts.conf` of PostgreSQL 19. The agent needs the host `*`.";
         Both "postgresql.pg_hba_members": List =>
             "list of lines | | reload | Lines that come first in `pg_hba.conf`, in every role. Each is written for \
              this machine and for each member, whose address replaces `{address}`. With it the agent writes the whole \

@@ -278,16 +278,17 @@ async fn each_takes_over(store: Store) {
 /// Proves INV-33 beside Patroni.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn patroni_does_not_wait_for_a_member_that_will_not_lead() {
+    const WRITE: &str = "COMMENT ON DATABASE postgres IS 'written'";
     let dcs = json!({"synchronous_mode": false, "maximum_lag_on_failover": 1_u64 << 30});
     let mut cluster = synchronous_cluster_of(&[Agent::Hathi, Agent::Patroni], dcs).await;
     cluster.stop_agent(1).await;
     cluster.wait("our member leads", || async { cluster.leader().await }).await;
-    for statement in ["CREATE TABLE more ()", "SELECT pg_switch_wal()"] {
+    for statement in [WRITE, "SELECT pg_switch_wal()"] {
         sql::query(cluster.nodes[0].pg(), statement).await.expect("it writes");
     }
     cluster.stop_agent(0).await;
     cluster.start_agent(1);
-    assert_eq!(cluster.another_leader(0).await, 1, "{}", cluster.report());
+    cluster.wait("Patroni's promotion", || sql::query(cluster.nodes[1].pg(), WRITE)).await;
     cluster.stop_agent(1).await;
     let key =
         BASE64_STANDARD.encode(format!("/service/{}/history", hathi_test_support::yaml::SCOPE));
@@ -296,25 +297,23 @@ async fn patroni_does_not_wait_for_a_member_that_will_not_lead() {
 
     // The tags keep the election off until both answer.
     let mut positions = Vec::new();
-    for node in [0, 1] {
+    for (node, timeline) in [(0, 1), (1, 2)] {
         cluster.change_file(node, |file| file["tags"] = json!({"nofailover": true}));
         cluster.start_agent(node);
         let position = || async {
             let status = cluster.get(node, "/patroni").await?.json();
-            let found =
-                status["timeline"].as_u64().zip(status["xlog"]["replayed_location"].as_u64());
-            found.ok_or_else(|| status.to_string())
+            let found = status["xlog"]["replayed_location"].as_u64();
+            found.filter(|_| status["timeline"] == timeline).ok_or_else(|| status.to_string())
         };
-        positions.push(cluster.wait("a standby with a position", position).await);
+        positions.push(cluster.wait("a standby on its timeline", position).await);
     }
-    let (ours, theirs) = (positions[0], positions[1]);
-    assert!(ours.0 < theirs.0 && ours.1 > theirs.1, "{positions:?}\n{}", cluster.report());
+    assert!(positions[0] > positions[1], "{positions:?}\n{}", cluster.report());
     for node in [0, 1] {
         cluster.tag(node, &json!({})).await;
     }
 
-    assert_eq!(cluster.another_leader(0).await, 1, "{}", cluster.report());
-    sql::query(cluster.nodes[1].pg(), "CREATE TABLE again ()").await.expect("it writes");
+    cluster.wait("its second promotion", || sql::query(cluster.nodes[1].pg(), WRITE)).await;
+    assert_eq!(cluster.leader().await, Ok(1), "{}", cluster.report());
 }
 
 /// The real patronictl restarts and reinitialises hathi members, and schedules restarts and deletes the

@@ -252,34 +252,41 @@ async fn a_client_has_a_moment_before_the_reload() {
         .await;
 }
 
-/// The server has no other certificate than that of `pg_hosts`, and its files are outside of the data directory.
+/// The server has no other certificates than those of `pg_hosts`, and its files are outside of the data directory.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn pg_hosts_gives_the_certificate_on_19() {
     let mut one_node = options(Store::Raft).postgresql(19);
     one_node.nodes = 1;
     let mut cluster = Cluster::prepare(one_node).await;
     let dir = cluster.nodes[0].dir.clone();
-    let certs = hathi_test_support::certs::Certs::make(&dir);
-    let line = |host: &str| format!("{host} {} {}", certs.cert.display(), certs.key.display());
+    let [named, other] = [cluster.dir(), &dir].map(hathi_test_support::certs::Certs::make);
+    let lines = |host: &str| {
+        let hosts = [(host, &named), ("*", &other)];
+        hosts.map(|(host, it)| format!("{host} {} {}", it.cert.display(), it.key.display()))
+    };
     let section =
         json!({"config_dir": dir.join("etc"), "parameters": {"ssl": "on", "ssl_sni": "on"}});
     cluster.change_file(0, |file| {
         hathi_test_support::yaml::merge(&mut file["postgresql"], &section);
-        file["bootstrap"]["dcs"]["postgresql"]["pg_hosts"] =
-            json!([line("/no_sni/"), line("one.example")]);
+        file["bootstrap"]["dcs"]["postgresql"]["pg_hosts"] = json!(lines("one.example"));
     });
     cluster.start_agent(0);
     cluster.healthy().await;
     let connects = async |host: &str| {
         let mut psql = cluster.nodes[0].client("psql");
         psql.env("PGHOSTADDR", cluster.nodes[0].host.to_string()).env("PGHOST", host);
-        let ended = psql.env("PGSSLMODE", "require").args(["-c", "SELECT"]).output().await;
+        let ended = psql
+            .env("PGSSLMODE", "verify-ca")
+            .env("PGSSLROOTCERT", &named.ca)
+            .args(["-c", "SELECT"])
+            .output()
+            .await;
         let ended = ended.expect("psql runs");
         if ended.status.success() { Ok(()) } else { Err(format!("{ended:?}")) }
     };
     assert_eq!(connects("one.example").await, Ok(()), "{}", cluster.report());
     assert!(connects("two.example").await.is_err());
-    let patch = json!({"postgresql": {"pg_hosts": [line("/no_sni/"), line("two.example")]}});
+    let patch = json!({"postgresql": {"pg_hosts": lines("two.example")}});
     assert_eq!(cluster.send(0, "PATCH", "/config", patch).await.expect("an answer").status, 200);
     cluster.wait("the other name", || connects("two.example")).await;
 }
