@@ -248,9 +248,28 @@ async fn standbys_past_a_fork_are_rewound(major: u32, programs: &Path) {
 /// Before PostgreSQL 15, the agent itself fetches WAL for a server whose configuration is outside of its data directory.
 #[tokio::test(flavor = "multi_thread")]
 async fn archived_wal_is_fetched_through_a_shell_on_14() {
+    let (alpha, beta, command) = fork_with_archived_wal(14).await;
+    let file = alpha.pg.settings().config_file();
+    let line = format!("restore_command = '{command}'\n");
+    std::fs::write(&file, std::fs::read_to_string(&file).unwrap() + &line).unwrap();
+    alpha.pg.rewind(&beta.upstream()).await.unwrap();
+}
+
+/// The files of a primary have no recovery parameters.
+#[tokio::test(flavor = "multi_thread")]
+async fn the_first_rewind_of_a_primary_has_the_restore_command() {
+    let (alpha, beta, command) = fork_with_archived_wal(15).await;
+    alpha.change(|settings| {
+        settings.recovery_conf = [("restore_command".into(), command.clone())].into()
+    });
+    alpha.pg.rewind(&beta.upstream()).await.unwrap();
+}
+
+/// Returns a stopped primary that lacks a segment which its rewind needs, its successor, and the command that fetches it.
+async fn fork_with_archived_wal(major: u32) -> (Node, Node, String) {
     let (alpha, beta) = (Node::new("alpha"), Node::new("beta"));
     for node in [&alpha, &beta] {
-        node.change(|settings| settings.bin_dir = Some(postgresql::programs(14)));
+        node.change(|settings| settings.bin_dir = Some(postgresql::programs(major)));
     }
     alpha.change(|settings| settings.config_dir = alpha.dir.path().join("conf"));
     alpha.pg.bootstrap().await.unwrap();
@@ -271,9 +290,6 @@ async fn archived_wal_is_fetched_through_a_shell_on_14() {
     stop(&alpha, StopMode::Fast, true, None).await;
     alpha.exited().await;
     std::fs::remove_file(wal.join(segment)).unwrap();
-    let file = alpha.pg.settings().config_file();
-    let line = format!("restore_command = 'case %f in *) cp {}/%f %p;; esac'\n", archive.display());
-    std::fs::write(&file, std::fs::read_to_string(&file).unwrap() + &line).unwrap();
-
-    alpha.pg.rewind(&beta.upstream()).await.unwrap();
+    let command = format!("case %f in *) cp {}/%f %p;; esac", archive.display());
+    (alpha, beta, command)
 }
