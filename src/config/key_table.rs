@@ -582,7 +582,7 @@ keys! {
         Local "etcd.srv_suffix": Text ["<SECTION>_SRV_SUFFIX"] =>
             "text | | restart | The suffix of the service's name in these records.";
         Local "etcd.username": Login ["ETCD_USERNAME"], "etcd.password": Login ["ETCD_PASSWORD"] =>
-            "text | | reload | The login. The v2 API has users of its own.";
+            "text | | reload | The login. The v2 API has users of its own. | these variables alone choose etcd.";
         Local "etcd.cacert": Text ["<SECTION>_CACERT"], "etcd.ca_cert": Text, "etcd.cert": Text ["<SECTION>_CERT"],
         "etcd.key": Text ["<SECTION>_KEY"] =>
             "path | | reload | The CA certificates, and the client's certificate and key.";

@@ -108,8 +108,8 @@ def store(config):
 
 def rest(config):
     server = object.__new__(RestApiServer)
-    server.patroni, server._received_new_cert = SimpleNamespace(version='any'), False
-    server._RestApiServer__listen = None
+    server.patroni = SimpleNamespace(version='any')
+    server._RestApiServer__listen, server._RestApiServer__started = None, False
     server.reload_config(config['restapi'])
 
     def private(name):
@@ -117,11 +117,11 @@ def rest(config):
 
     def login(encoded):
         return base64.b64decode(encoded).decode() if encoded else None
-    tls, client = private('ssl_options'), PatroniRequest(config)._pool
+    tls, access, client = private('ssl_options'), private('access_policy'), PatroniRequest(config)._pool
     return {
-        'url': server.connection_string, 'login': login(private('auth_key')),
-        'allowlist': [str(network) for network in private('allowlist')],
-        'allow_members': bool(private('allowlist_include_members')),
+        'url': server.connection_string, 'login': login(access.auth_key),
+        'allowlist': [str(network) for network in access.allowlist],
+        'allow_members': access.allowlist_include_members,
         'files': [text(tls.get(name)) for name in ('cafile', 'certfile', 'keyfile')],
         'verify_client': tls.get('verify_client') or 'none',
         'headers': {name: str(value) for name, value in server.http_extra_headers.items()},

@@ -66,6 +66,11 @@ const INTENDED: &[(&str, &str, &str)] = &[
         "refused",
         "An incomplete login",
     ),
+    (
+        "PATRONI_ETCD_USERNAME = u",
+        "store.kind store.servers store.login store.files store.auth_data store.use_proxies",
+        "these variables alone choose etcd",
+    ),
     ("file.zookeeper.hosts = 'z:1/root'", "refused", "accepts a path after the last server"),
     (
         "file.etcd3 = {url: 'http://h', username: u, password: p}",
