@@ -91,6 +91,19 @@ async fn a_standby_does_not_start_below_its_primary() {
     let pending = beta.observe().await.pending_restart;
     let change = &pending["max_connections"];
     assert_eq!((&*change.old_value, &*change.new_value), ("30", "25"));
+
+    // Later changes of the limit count as on any server.
+    for (configured, expected) in [("28", Some("28")), ("30", None), ("40", Some("40"))] {
+        beta.change(|settings| {
+            settings.parameters.insert("max_connections".into(), configured.into());
+        });
+        beta.pg.config_files.apply_configuration().await.unwrap();
+        eventually(configured, async || {
+            let pending = beta.observe().await.pending_restart;
+            pending.get("max_connections").map(|change| change.new_value.as_str()) == expected
+        })
+        .await;
+    }
 }
 
 /// Scripts are called for each event, in order.

@@ -26,8 +26,8 @@ impl Observer {
         let last_known = self.monitor.last_known();
         // The configured values are part of the key, because they may change while the set does not.
         let mut key = waiting.clone();
-        let configured =
-            if waiting.is_empty() { BTreeMap::new() } else { settings.effective_parameters() };
+        let is_needed = !waiting.is_empty() || !last_known.raised_settings.is_empty();
+        let configured = if is_needed { settings.effective_parameters() } else { BTreeMap::new() };
         for name in waiting.keys() {
             if let Some(value) = configured.get(name) {
                 key.insert(format!("={name}"), value.clone());
@@ -35,8 +35,9 @@ impl Observer {
         }
         // The new values come from the files, which are written later than the configured values change.
         key.extend((!waiting.is_empty()).then(|| ("@loaded".to_owned(), row.loaded.clone())));
-        for (name, change) in &last_known.raised_settings {
-            key.insert(format!("<{name}"), change.old_value.clone());
+        let mut reasons = last_known.raised_above(&configured);
+        for (name, change) in &reasons {
+            key.insert(format!("<{name}"), change.new_value.clone());
         }
         let reverted = self.server.active_settings.start_memory().reverted_parameters();
         for (name, change) in &reverted {
@@ -47,7 +48,6 @@ impl Observer {
         }
         let settings =
             self.parameter_checker.without_refused_parameters(Arc::new(settings.clone())).await;
-        let mut reasons = last_known.raised_settings;
         if !waiting.is_empty() || !reverted.is_empty() {
             let names = waiting.keys().chain(reverted.keys()).cloned().collect();
             let ParameterValues { units, in_files, current, default } =

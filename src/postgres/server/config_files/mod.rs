@@ -261,7 +261,7 @@ impl ConfigFiles {
         let before = before.and_then(Result::ok).unwrap_or_default();
         self.insert_sync_names(&recovery, &settings, &before, &mut parameters);
         self.memory.synchronized_slots.lock().insert_list(&recovery, &before, &mut parameters);
-        for (name, change) in self.monitor.last_known().raised_settings {
+        for (name, change) in self.monitor.last_known().raised_above(&parameters) {
             parameters.insert(name, change.old_value);
         }
         let targets = match recovery {

@@ -64,6 +64,24 @@ pub struct LastKnown {
     pub do_clients_opt_out: bool,
 }
 
+impl LastKnown {
+    /// Returns the raised settings that are still above these configured values, which may have changed since the start.
+    pub fn raised_above(
+        &self,
+        configured: &BTreeMap<String, String>,
+    ) -> BTreeMap<String, PendingChange> {
+        let number = |text: &str| text.parse::<i64>().ok();
+        let mut raised = self.raised_settings.clone();
+        raised.retain(|name, change| {
+            if let Some(value) = configured.get(name) {
+                change.new_value.clone_from(value);
+            }
+            number(&change.new_value) < number(&change.old_value)
+        });
+        raised
+    }
+}
+
 /// Queries the running server, and keeps what is known of it between the queries.
 pub struct Monitor {
     server: Arc<ServerState>,
