@@ -438,8 +438,7 @@ keys! {
             "list of lines | | reload | The whole of `pg_hba.conf` and of `pg_ident.conf`. Without lines the agent \
              leaves the file alone.";
         Both "postgresql.pg_hosts": List = "[]" =>
-            "list of lines | | reload | The same for `pg_hosts.conf` of PostgreSQL 19. The agent needs the host `*` \
-             or `/no_sni/`.";
+            "list of lines | | reload | The same for `pg_hosts.conf` of PostgreSQL 19. The agent needs the host `*`.";
         Both "postgresql.pg_hba_members": List =>
             "list of lines | | reload | Lines that come first in `pg_hba.conf`, in every role. Each is written for \
              this machine and for each member, whose address replaces `{address}`. With it the agent writes the whole \
@@ -583,7 +582,7 @@ keys! {
         Local "etcd.srv_suffix": Text ["<SECTION>_SRV_SUFFIX"] =>
             "text | | restart | The suffix of the service's name in these records.";
         Local "etcd.username": Login ["ETCD_USERNAME"], "etcd.password": Login ["ETCD_PASSWORD"] =>
-            "text | | reload | The login. The v2 API has users of its own.";
+            "text | | reload | The login. The v2 API has users of its own. | these variables alone choose etcd.";
         Local "etcd.cacert": Text ["<SECTION>_CACERT"], "etcd.ca_cert": Text, "etcd.cert": Text ["<SECTION>_CERT"],
         "etcd.key": Text ["<SECTION>_KEY"] =>
             "path | | reload | The CA certificates, and the client's certificate and key.";
