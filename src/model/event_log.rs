@@ -5,7 +5,7 @@
 
 mod merge;
 
-pub use merge::{add, update};
+pub use merge::{add, has_cluster, update};
 
 use chrono::{DateTime, FixedOffset, TimeDelta, Utc};
 use hathi_dcs::{ClusterView, MemberName, json};

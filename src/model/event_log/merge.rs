@@ -5,7 +5,7 @@
 
 use super::{ClusterEvent, EventKind, parse, to_wire};
 use chrono::{DateTime, SubsecRound, TimeDelta, Utc};
-use hathi_dcs::{Dcs, DcsError, Deadline, Expect, Freshness, Record};
+use hathi_dcs::{ClusterView, Dcs, DcsError, Deadline, Expect, Freshness, Record};
 
 /// The difference between the clocks of two machines that is tolerated.
 const CLOCK_SLACK: TimeDelta = TimeDelta::seconds(2);
@@ -108,6 +108,11 @@ fn merge(events: &mut Vec<ClusterEvent>, now: DateTime<Utc>) {
     events.append(&mut requests);
 }
 
+/// False also while a member creates the cluster: on Kubernetes a write of the record would cost that member its claim.
+pub fn has_cluster(view: &ClusterView) -> bool {
+    view.initialize.is_some() && !view.is_bootstrapping()
+}
+
 /// Changes the record by a compare-and-set. `change` may be called several times. A store without a cluster gets no record.
 ///
 /// # Errors
@@ -127,7 +132,7 @@ pub async fn update(
         change(&mut events);
         merge(&mut events, now);
         let text = to_wire(events, now);
-        if text == stored || view.initialize.is_none() {
+        if text == stored || !has_cluster(&view) {
             return Ok(());
         }
         let expect = view.events.as_ref().map_or(Expect::Absent, |it| Expect::Version(it.version));

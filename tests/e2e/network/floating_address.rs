@@ -385,7 +385,8 @@ fn the_kernel_removes_an_address_that_is_not_renewed() {
     on_machines(3, |network| async move {
         let mut test = FloatingTest::start(network, ADDRESS, yaml::timing(SHORT_TTL)).await;
         let first = test.primary;
-        test.routers[first].pause();
+        // The primary would soon hand over to a member whose router runs.
+        test.routers.iter().for_each(|router| router.pause());
         let left = metric(&test.cluster, first, "hathi_lease_seconds_left", "").await.unwrap();
         let lease_end = Instant::now() + Duration::from_secs_f64(left);
         let is_removed = || {
@@ -400,6 +401,7 @@ fn the_kernel_removes_an_address_that_is_not_renewed() {
         test.routers[first].signal(Signal::CONT);
         test.settles_on(first).await;
         test.has_problem(false).await;
+        test.routers.iter().for_each(|router| router.signal(Signal::CONT));
 
         // The successor waits for the lease here, so the sampler must not see two holders.
         test.cluster.signal_agent(first, Signal::STOP);

@@ -163,7 +163,8 @@ impl Account {
             self.has_notes.notified().await;
             while !self.state.lock().notes.is_empty() {
                 sleep(WRITE_DELAY).await;
-                let has_store = self.parts.snapshots.borrow().view.is_some();
+                let view = self.parts.snapshots.borrow().view.clone();
+                let has_store = view.is_some_and(|(view, _)| event_log::has_cluster(&view));
                 if !has_store || self.state.lock().interruptions.is_young(boottime()) {
                     sleep(WRITE_DELAY * 4).await;
                 } else if let Err(error) = self.write(WRITE_LIMIT_MS).await {

@@ -409,3 +409,23 @@ async fn a_newer_version_of_the_object_gives_no_right_to_the_lock() {
         alpha.release_leader(None, soon()).await.expect("still mine");
     }
 }
+
+/// The claim has the version of its object, which the events share.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_event_does_not_fail_the_creation_of_the_cluster() {
+    use hathi_model::event_log::{ClusterEvent, EventKind, update};
+    let kubernetes = start().await;
+    let alpha = member(&kubernetes, config(&kubernetes), "created", "alpha");
+    let now = chrono::Utc::now();
+    let note = async || {
+        let entry = ClusterEvent::new(now, EventKind::Member, "alpha joined");
+        update(&*alpha, now, soon(), |all| all.push(entry.clone())).await.expect("healthy");
+        alpha.load(Freshness::Latest, soon()).await.expect("healthy").events.is_some()
+    };
+    alpha.write_initialize("", Expect::Absent, soon()).await.expect("free");
+    let claim = alpha.load(Freshness::Latest, soon()).await.expect("healthy").initialize_version;
+    assert!(!note().await);
+    let expect = Expect::Version(claim.expect("a claim"));
+    alpha.write_initialize("7711467298858918990", expect, soon()).await.expect("still mine");
+    assert!(note().await);
+}
