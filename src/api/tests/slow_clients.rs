@@ -1,6 +1,5 @@
 //! Many slow clients at once: the others get their answers meanwhile. The slow clients have not run into a
-//! timeout, and there are more of them than the connection limit. `scripts/bench --part crowd` measures what
-//! they cost in milliseconds.
+//! timeout, and there are more of them than the connection limit.
 
 use super::{KeptConnection, Served, WAIT_LIMIT, primary, replica};
 use crate::tests::rest_config;

@@ -69,8 +69,7 @@ async fn many_clients_delay_neither_lease_nor_shutdown() {
     let mut lowest = u64::MAX;
     while began.elapsed() < TTL + Duration::from_secs(5) || made.load(Ordering::Relaxed) <= 1_000 {
         assert!(began.elapsed() < wait::PATIENCE, "too few clients for a crowd");
-        // It has a time limit: a request that queued behind the others would wait until they end. How quick the
-        // answers are is measured by `scripts/bench --part crowd`.
+        // It has a time limit: a request that queued behind the others would wait until they end.
         let reply = ask(to, "GET", "/primary", None).await;
         let reply = reply.unwrap_or_else(|why| panic!("{why}\n{}", cluster.report()));
         assert_eq!(reply.code(), 200, "{}\n{}", reply.body, cluster.report());
