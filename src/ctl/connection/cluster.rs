@@ -144,7 +144,6 @@ impl Cluster {
     pub async fn note_request(&self, kind: EventKind) {
         let wait = match kind {
             EventKind::Restore | EventKind::Upgrade => TimeDelta::days(1),
-            EventKind::Configuration => TimeDelta::zero(),
             _ => TimeDelta::seconds(30),
         };
         self.note(ClusterEvent::request(Utc::now(), kind, String::new(), wait)).await;
@@ -157,7 +156,7 @@ impl Cluster {
             return;
         }
         let entry = ClusterEvent { asked_by: Some(hathi_process::owner::invoker()), ..entry };
-        let by = members::deadline(self.limit.min(Duration::from_secs(2)));
+        let by = self.deadline();
         let _ =
             event_log::update(&*self.dcs, entry.at, by, |all| event_log::add(all, entry.clone()))
                 .await;

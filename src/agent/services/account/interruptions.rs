@@ -410,6 +410,8 @@ fn describe_takeover(
         _ if handover.is_some() => Some(lacks_last_wal(view, old)),
         Some(LEADER_LOST) => Some(!is_proven),
         Some(BY_OPERATOR) => Some(true),
+        // On a busy machine the record of the handover comes late.
+        Some(_) if is_proven => Some(false),
         // In a pause the operator has promoted this server.
         Some(_) | None => snapshot.settings.pause.then_some(true),
     };
