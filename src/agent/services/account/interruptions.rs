@@ -65,7 +65,8 @@ struct Outage {
     operation: Option<&'static str>,
     /// The local server has been seen as no primary.
     was_down: bool,
-    ended_at: Option<Millis>,
+    /// The likely time of the end, and the time at which it was seen.
+    ended_at: Option<(Millis, Millis)>,
 }
 
 /// Follows the snapshots of one member.
@@ -302,9 +303,11 @@ impl Interruptions {
         (may_serve && is_open && !is_hopeless).then(|| Duration::from_millis(pause_ms))
     }
 
-    pub fn on_commits_pass(&mut self) {
+    /// They began at some time since the probe that `failed_at`, which on a busy machine is long ago.
+    pub fn on_commits_pass(&mut self, failed_at: Millis) {
         if let Some(outage) = &mut self.outage {
-            outage.ended_at.get_or_insert(boottime());
+            let now = boottime();
+            outage.ended_at.get_or_insert((now.minus(now.since(failed_at) / 2), now));
         }
     }
 
@@ -313,7 +316,7 @@ impl Interruptions {
         &mut self,
         snapshot: &Snapshot,
         view: &ClusterView,
-        end: Millis,
+        (end, seen_at): (Millis, Millis),
     ) -> Option<ClusterEvent> {
         let (outage, me) = (self.outage.as_ref()?, &snapshot.settings.me);
         let entry = match (&outage.own, &self.last_good) {
@@ -353,7 +356,7 @@ impl Interruptions {
             }),
             None => entry,
         };
-        *self = Self { last_good: LastGood::Served(end), ..Self::default() };
+        *self = Self { last_good: LastGood::Served(seen_at), ..Self::default() };
         let lasted = |it: &ClusterEvent| {
             TimeDelta::milliseconds(it.writes_stopped_ms.unwrap_or(0).cast_signed())
         };

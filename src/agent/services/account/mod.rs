@@ -128,9 +128,10 @@ impl Account {
             awaited = awaited.filter(|_| pause.is_some());
             // Many snapshots in a row must not postpone the probe.
             if let Some(pause) = pause {
+                let failed_at = boottime();
                 sleep(pause).await;
                 if self.do_commits_pass(&snapshot, &mut awaited).await {
-                    self.state.lock().interruptions.on_commits_pass();
+                    self.state.lock().interruptions.on_commits_pass(failed_at);
                 }
                 continue;
             }
