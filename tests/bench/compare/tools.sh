@@ -84,7 +84,7 @@ backups() { # on|off: with a backup and some WAL after it, or with nothing that 
     restarted_with archive_mode "$1"
     # An upgrade would wait for the WAL that was not archived any more.
     [ "$1" = on ] || { rm -f node?/*/pg_wal/archive_status/*.ready && return; }
-    until says 'can restore' ctl backup --list; do sleep 1; done
+    until says 'can restore 2' ctl backup --list; do sleep 1; done
     shows t "SELECT to_regclass('pgbench_accounts') IS NULL" || pgbench -n -c 4 -t 500
     await shows t "SELECT last_archived_wal >= '$(sql -c 'SELECT pg_walfile_name(pg_switch_wal())')' FROM pg_stat_archiver"
 }
