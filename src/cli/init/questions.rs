@@ -146,8 +146,8 @@ async fn has_fast_failover(args: &InitArgs, nodes: usize) -> anyhow::Result<bool
         );
         return Ok(false);
     }
-    let question = "With fast failover, a primary that is only cut off may answer stale reads for about ten seconds beside \
-                    its successor.\n\
+    let question = "With fast failover, a primary that is only cut off may in rare cases answer stale reads beside its \
+                    successor.\n\
                     Replace a dead primary without waiting for its lease";
     option_or_prompt(args, &args.fast_failover, question, "yes", parse).await
 }
