@@ -68,13 +68,22 @@ fn permission(right: ZooKeeperRight) -> Permission {
     }
 }
 
+fn verification(tls: &ZooKeeperTlsSection) -> Verify {
+    match (tls.verify, &tls.cacert) {
+        (false, _) => Verify::Nothing,
+        (true, Some(_)) => Verify::Chain,
+        // The system's authorities sign certificates for anybody's own names.
+        (true, None) => Verify::Name,
+    }
+}
+
 /// Makes the TLS configuration. Blocks while it reads the files.
 ///
 /// # Errors
 /// One line that names the file.
 fn tls_client(tls: &ZooKeeperTlsSection) -> Result<TlsClient, String> {
     let files = ClientFiles {
-        verify: if tls.verify { Verify::Chain } else { Verify::Nothing },
+        verify: verification(tls),
         authorities: tls.cacert.as_deref(),
         certificate: tls.cert.as_deref(),
         key: tls.key.as_deref(),
@@ -87,6 +96,17 @@ fn tls_client(tls: &ZooKeeperTlsSection) -> Result<TlsClient, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_public_authority_vouches_only_for_a_name() {
+        let check = |verify, cacert: Option<&str>| {
+            let (cacert, cert, key) = (cacert.map(Into::into), None, None);
+            verification(&ZooKeeperTlsSection { verify, cacert, cert, key, key_password: None })
+        };
+        assert_eq!(check(true, None), Verify::Name);
+        assert_eq!(check(true, Some("/ca.pem")), Verify::Chain);
+        assert_eq!(check(false, None), Verify::Nothing);
+    }
 
     #[test]
     fn principals_are_subjects_unless_they_name_a_scheme() {
