@@ -1234,6 +1234,19 @@ fn insecure_false_does_not_make_agents_verify() {
     assert!(!warned(json!({"insecure": true}), tls()) && !warned(json!({}), tls()));
 }
 
+#[test]
+fn an_agent_that_is_given_the_authority_of_the_members_verifies_them() {
+    for (ctl, verifies) in [
+        (json!({}), false),
+        (json!({"cacert": "/ca.pem"}), true),
+        (json!({"cacert": "/ca.pem", "insecure": true}), false),
+        (json!({"certfile": "/own.pem", "insecure": true}), true),
+    ] {
+        let (local, _) = loaded(json!({"ctl": ctl, "restapi": {"cafile": "/clients.pem"}}));
+        assert_eq!(local.ctl.verifies_members, verifies, "{ctl}");
+    }
+}
+
 /// A list of servers makes Exhibitor superfluous, which is said.
 #[test]
 fn exhibitor_beside_hosts_is_reported() {

@@ -41,7 +41,7 @@ const ACKNOWLEDGE_LIMIT_MS: u32 = 2_000;
 pub struct ClientSettings {
     /// User and password, sent with every request.
     pub credentials: Option<(String, String)>,
-    /// `ctl.certfile`: presented to servers; its presence switches verification on.
+    /// `ctl.certfile`: presented to servers.
     pub certfile: Option<PathBuf>,
     /// The key stands in `certfile` when this is not given.
     pub keyfile: Option<PathBuf>,
@@ -84,6 +84,7 @@ impl ClientSettings {
             keyfile: ctl.keyfile.clone(),
             keyfile_password: password.map(|secret| secret.expose().to_owned()),
             cafile: ctl.cacert.clone(),
+            verify: ctl.verifies_members.then_some(Verify::Chain),
             ..Self::default()
         }
     }

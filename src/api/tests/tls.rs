@@ -132,7 +132,7 @@ async fn keys_may_have_a_password() {
     assert_eq!(client.expect("the old one stays").status, 200);
 }
 
-/// Members are not verified without `ctl.certfile`. With it, the CA is verified, not the name.
+/// With `ctl.certfile` or `ctl.cacert` the CA is verified, not the name.
 #[tokio::test]
 async fn members_talk_over_https() {
     let dir = tempfile::tempdir().expect("a directory");
@@ -155,6 +155,12 @@ async fn members_talk_over_https() {
         let client = HttpClient::new(&settings).expect("a client");
         let answer = client.get(&url, Deadline::in_ms(10_000)).await;
         assert_eq!(answer.is_ok_and(|answer| answer.status == 200), works, "{settings:?}");
+    }
+    for (authority, works) in [(&certs, true), (&theirs, false)] {
+        let cacert = Some(authority.ca.clone());
+        let ctl = hathi_config::Ctl { cacert, verifies_members: true, ..Default::default() };
+        let client = HttpClient::new(&ClientSettings::for_agent(&ctl)).expect("a client");
+        assert_eq!(client.get(&url, Deadline::in_ms(10_000)).await.is_ok(), works);
     }
 }
 
