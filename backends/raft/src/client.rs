@@ -5,15 +5,16 @@
 //!   │ Dcs
 //! KvDcs ── RaftClient ──> client_requests ──> any member ──> the leader
 //! ```
-//! What never enters: a data directory, a port to listen on, a lease, a vote.
+//! What never enters: a port to listen on, a lease, a vote.
 
 use crate::client_requests::{self, CLIENT, ClientRequest, ClientResponse, MemberReport};
 use crate::credentials::{Credentials, Keyring};
 use crate::error::StartError;
+use crate::local_socket;
 use crate::rpc::Caller;
 use crate::state_machine::{Command, Reply, RequestId, StateOperation};
 use crate::store::{condition_of, to_write_result};
-use crate::wire::{self, WireError};
+use crate::wire::{self, Hello, WireError};
 use async_trait::async_trait;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
@@ -26,8 +27,9 @@ use hathi_dcs::{
 };
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
@@ -50,13 +52,16 @@ pub struct ClientConfig {
     /// `host:port` of members. The first one is asked first, and any one that runs is enough.
     pub addrs: Vec<String>,
     pub credentials: Credentials,
+    /// The socket of the first member, if that is on this machine.
+    pub socket: Option<PathBuf>,
 }
 
 impl ClientConfig {
     /// A client of the members that a section names. Blocks on the disk.
     pub fn of(raft: &RaftSection) -> Self {
         let addrs = raft.members().map(ToString::to_string).collect();
-        Self { addrs, credentials: Credentials::of(raft) }
+        let socket = Some(local_socket::path(&raft.data_dir)).filter(|it| it.exists());
+        Self { addrs, credentials: Credentials::of(raft), socket }
     }
 }
 
@@ -85,7 +90,8 @@ pub fn administer(
     config: ClientConfig,
     scope: Scope,
 ) -> Result<Arc<dyn EmbeddedStore>, StartError> {
-    Ok(new_client(config, None, &scope)?)
+    // Its callers find out with it whether the members accept these credentials.
+    Ok(new_client(ClientConfig { socket: None, ..config }, None, &scope)?)
 }
 
 fn new_client(
@@ -96,26 +102,27 @@ fn new_client(
     if config.addrs.is_empty() {
         return Err(StartError::Runtime("no address of a member is given".to_owned()));
     }
-    let keyring = Keyring::new(&config.credentials, &scope.prefix(), &config.addrs)?;
-    Ok(Arc::new(RaftClient {
-        addrs: config.addrs,
-        caller: Caller {
-            cluster: scope.prefix(),
-            from: CLIENT.to_owned(),
-            keyring,
-            timeout_ms: CONNECT_TIMEOUT_MS,
-        },
+    let client = RaftClient {
+        config,
+        cluster: scope.prefix(),
+        caller: OnceLock::new(),
         postponed: Mutex::new(postponed),
         preferred_index: AtomicUsize::new(0),
         id: wire::random_id().map_err(|error| StartError::Runtime(error.to_string()))?,
         commands: AtomicU64::new(0),
         own_writes: OwnWrites::new(&MemberName::from(CLIENT)),
-    }))
+    };
+    if client.config.socket.is_none() {
+        client.caller()?;
+    }
+    Ok(Arc::new(client))
 }
 
 struct RaftClient {
-    addrs: Vec<String>,
-    caller: Caller,
+    config: ClientConfig,
+    cluster: String,
+    /// Made for the first request that goes through the network.
+    caller: OnceLock<Caller>,
     /// All credentials, as long as the certificate has been enough. To stretch a password costs ten times as much as
     /// the rest of a command.
     postponed: Mutex<Option<Credentials>>,
@@ -154,13 +161,44 @@ fn refusal(store: String, tried_ms: u64, error: &WireError) -> Option<DcsError> 
 
 impl RaftClient {
     fn key(&self, name: &str) -> String {
-        format!("{}{name}", self.caller.cluster)
+        format!("{}{name}", self.cluster)
+    }
+
+    fn caller(&self) -> Result<&Caller, StartError> {
+        if let Some(caller) = self.caller.get() {
+            return Ok(caller);
+        }
+        let (cluster, from) = (self.cluster.clone(), CLIENT.to_owned());
+        let keyring = Keyring::new(&self.config.credentials, &cluster, &self.config.addrs)?;
+        Ok(self.caller.get_or_init(|| Caller {
+            cluster,
+            from,
+            keyring,
+            timeout_ms: CONNECT_TIMEOUT_MS,
+        }))
+    }
+
+    /// Sends a request to one member, once.
+    async fn send(
+        &self,
+        addr: &String,
+        request: &ClientRequest,
+    ) -> Result<ClientResponse, WireError> {
+        if let Some(socket) = &self.config.socket
+            && self.config.addrs.first() == Some(addr)
+            && let Some(conn) =
+                local_socket::connect(socket, &Hello::new(&self.cluster, CLIENT, addr)).await
+        {
+            return client_requests::exchange(conn?, request).await;
+        }
+        let caller = self.caller().map_err(|why| WireError::Refused(why.to_string()))?;
+        client_requests::request(addr, caller, request).await
     }
 
     /// Stretches the postponed passwords, which blocks. If that fails, the members refuse this client.
     fn add_passwords(&self) {
-        let Caller { keyring, cluster, .. } = &self.caller;
         if let Some(all) = self.postponed.lock().take()
+            && let Ok(Caller { keyring, cluster, .. }) = self.caller()
             && let Ok(pending) = keyring.prepare(&all, cluster)
         {
             pending.apply();
@@ -180,9 +218,9 @@ impl RaftClient {
             request,
             ClientRequest::ReadOwnCopy | ClientRequest::Recover | ClientRequest::SetPasswords(_)
         );
-        let count = if is_for_first { 1 } else { self.addrs.len() };
+        let count = if is_for_first { 1 } else { self.config.addrs.len() };
         let failures = Mutex::new(vec![WireError::Timeout.to_string(); count]);
-        let members = self.addrs.iter().take(count).enumerate().cycle();
+        let members = self.config.addrs.iter().take(count).enumerate().cycle();
         let members = members.skip(self.preferred_index.load(Ordering::Relaxed)).take(count);
         let mut attempts: FuturesUnordered<_> = (0_u32..)
             .zip(members)
@@ -202,7 +240,7 @@ impl RaftClient {
         }
         Err(refused.unwrap_or_else(|| {
             let failures = failures.lock();
-            let each = self.addrs.iter().zip(failures.iter());
+            let each = self.config.addrs.iter().zip(failures.iter());
             let each: Vec<_> = each.map(|(addr, why)| format!("{addr}: {why}")).collect();
             DcsError::unreachable(DcsError::EMBEDDED, boottime().since(started_at), each.join("; "))
         }))
@@ -221,7 +259,7 @@ impl RaftClient {
         sleep(delay).await;
         loop {
             let lacks_passwords = self.postponed.lock().is_some();
-            let why = match client_requests::request(addr, &self.caller, request).await {
+            let why = match self.send(addr, request).await {
                 Err(WireError::Credentials(_) | WireError::NoMember(_)) if lacks_passwords => {
                     self.add_passwords();
                     continue;
@@ -231,8 +269,7 @@ impl RaftClient {
                     return Err(DcsError::NotRetriable { store: store(), why });
                 }
                 Ok(ClientResponse::OtherCluster(cluster)) => {
-                    let why =
-                        format!("it belongs to {cluster:?}, not to {:?}", self.caller.cluster);
+                    let why = format!("it belongs to {cluster:?}, not to {:?}", self.cluster);
                     return Err(DcsError::Refused { store: store(), why });
                 }
                 Ok(response) => {
@@ -261,7 +298,7 @@ impl RaftClient {
         self.add_passwords();
         let limit = (by.left() / 2).min(Duration::from_millis(2 * CONNECT_TIMEOUT_MS));
         let requests = addrs.into_iter().map(|addr| async move {
-            let response = client_requests::request(&addr, &self.caller, &ClientRequest::Report);
+            let response = self.send(&addr, &ClientRequest::Report);
             let report = match wire::within(limit, response).await {
                 Ok(ClientResponse::Report(report)) => Ok(report),
                 Ok(ClientResponse::No(why) | ClientResponse::Never(why)) => Err(why),
@@ -389,9 +426,9 @@ impl KvStore for RaftClient {
     /// Lists the members as the leader knows them, or else the member with the newest log; before the store has
     /// begun, the configured ones.
     async fn servers(&self, by: Deadline) -> Result<Vec<ServerStatus>, DcsError> {
-        let mut reports = self.reports(self.addrs.clone(), by).await;
+        let mut reports = self.reports(self.config.addrs.clone(), by).await;
         let store_id =
-            self.addrs.iter().find_map(|addr| reports.get(addr)?.as_ref().ok()?.store_id);
+            self.config.addrs.iter().find_map(|addr| reports.get(addr)?.as_ref().ok()?.store_id);
         let reject_other_stores = |reports: &mut BTreeMap<String, Result<MemberReport, String>>| {
             let is_other = |report: &MemberReport| {
                 report.store_id.is_some() && store_id.is_some() && report.store_id != store_id
@@ -432,7 +469,7 @@ impl KvStore for RaftClient {
                 is_voter: true,
                 ..StoreServer::default()
             };
-            servers.extend(self.addrs.iter().map(configured));
+            servers.extend(self.config.addrs.iter().map(configured));
         }
         let status = |server: StoreServer| match reports.get(&server.address).cloned() {
             Some(Ok(report)) if report.name == server.name || server.name == server.address => {

@@ -107,7 +107,14 @@ pub(crate) async fn request(
     caller: &Caller,
     request: &ClientRequest,
 ) -> Result<ClientResponse, WireError> {
-    let mut conn = rpc::connect(addr, caller).await?;
+    exchange(rpc::connect(addr, caller).await?, request).await
+}
+
+/// As [`request`], on a connection that has been greeted.
+pub(crate) async fn exchange(
+    mut conn: Conn,
+    request: &ClientRequest,
+) -> Result<ClientResponse, WireError> {
     within(FRAME_TIMEOUT, conn.send(request)).await?;
     let mut all = Vec::new();
     loop {

@@ -9,13 +9,13 @@ use crate::rpc::{
 };
 use crate::types::{AppendReply, VoteReply};
 use crate::wire::{self, Conn, Hello, WireError};
-use crate::{bootstrap, client_requests, election, leader_check, membership, relay};
+use crate::{bootstrap, client_requests, election, leader_check, local_socket, membership, relay};
 use hathi_dcs::boottime;
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::net::{TcpListener, TcpSocket, TcpStream};
+use tokio::net::{TcpListener, TcpSocket, TcpStream, UnixListener};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::{AbortHandle, JoinSet};
 
@@ -26,6 +26,8 @@ const MAX_CONNECTIONS: usize = 64;
 pub(crate) const MAX_HANDSHAKES: usize = 128;
 /// Number of requests of one connection that are answered at the same time. The next one stays unread.
 const MAX_REQUESTS: usize = 64;
+/// Time for other connections to end, if there is no descriptor for a new one.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 
 pub(crate) fn listen(addr: SocketAddr) -> Result<TcpListener, StartError> {
@@ -52,7 +54,7 @@ pub(crate) async fn accept(node: Arc<RaftNode>, listener: TcpListener) {
             Ok(accepted) => accepted,
             Err(error) => {
                 tracing::warn!("store: accepting a connection: {error}");
-                tokio::time::sleep(Duration::from_millis(100)).await;
+                tokio::time::sleep(ACCEPT_PAUSE).await;
                 continue;
             }
         };
@@ -87,6 +89,27 @@ pub(crate) async fn accept(node: Arc<RaftNode>, listener: TcpListener) {
         unproved.push((source_of(from), task));
         // A burst of connections must not delay the heartbeats, nor the handshakes that have begun.
         tokio::task::yield_now().await;
+    }
+}
+
+/// Answers the clients of the [`local_socket`].
+pub(crate) async fn accept_local(node: Arc<RaftNode>, listener: UnixListener) {
+    let permits = Arc::new(Semaphore::new(client_requests::MAX_CLIENTS));
+    loop {
+        let Ok((stream, _)) = listener.accept().await else {
+            tokio::time::sleep(ACCEPT_PAUSE).await;
+            continue;
+        };
+        let (node, permits) = (node.clone(), permits.clone());
+        if local_socket::is_own_user(&stream) {
+            hathi_tasks::spawn(async move {
+                let greeting = Conn::new(stream).receive_greeting(|hello| {
+                    (hello.to == node.config.self_addr).ok_or("another member".to_owned())
+                });
+                let (hello, conn) = wire::within(wire::HANDSHAKE_TIMEOUT, greeting).await?;
+                client_requests::serve_client(&node, &hello.cluster, conn, &permits).await
+            });
+        }
     }
 }
 

@@ -134,6 +134,10 @@ impl RaftNode {
             faults,
         });
         hathi_tasks::spawn(serve::accept(node.clone(), listener));
+        match crate::local_socket::listen(&node.data.path) {
+            Ok(listener) => drop(hathi_tasks::spawn(serve::accept_local(node.clone(), listener))),
+            Err(why) => tracing::debug!("store: local tools have to use the network: {why}"),
+        }
         let member = node.clone();
         hathi_tasks::spawn(async move {
             bootstrap::bootstrap_or_wait(&member).await;

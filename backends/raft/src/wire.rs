@@ -11,7 +11,7 @@
 //! kind of log entry while a member has not announced a version that can apply it.
 
 use bytes::{Buf, BufMut, BytesMut};
-use hathi_tls::{HandshakeError, TlsClient, TlsServer, TlsStream};
+use hathi_tls::{ByteStream, HandshakeError, TlsClient, TlsServer};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::io;
@@ -113,7 +113,7 @@ pub(crate) fn random_id() -> io::Result<u64> {
 
 /// One side of a connection after the handshake.
 pub(crate) struct Conn {
-    stream: TlsStream<TcpStream>,
+    stream: Box<dyn ByteStream>,
     input: BytesMut,
     /// See [`Self::until_withdrawal`].
     withdrawals: Option<watch::Receiver<()>>,
@@ -126,16 +126,10 @@ pub(crate) async fn client_handshake(
     hello: &Hello,
 ) -> Result<Conn, WireError> {
     let stream = tls.connect(crate::credentials::host_of(&hello.to), stream).await?;
-    let mut conn = Conn { stream, input: BytesMut::new(), withdrawals: None };
-    // A server that has refused our certificate has closed, and its reason waits to be read.
-    let sent = conn.send(hello).await;
-    match conn.recv().await? {
-        ServerGreeting::Accepted { .. } => sent.map(|()| conn),
-        ServerGreeting::Refused(why) => Err(WireError::Refused(why)),
-    }
+    Conn::new(stream).greet(hello).await
 }
 
-/// Performs the handshake and the greeting as the server. `check` returns the reason if this client is refused.
+/// Performs the handshake and the greeting as the server.
 pub(crate) async fn server_handshake(
     stream: TcpStream,
     tls: &TlsServer,
@@ -149,26 +143,47 @@ pub(crate) async fn server_handshake(
         HandshakeError::OtherHost(why) => WireError::NoMember(why),
         other => other.into(),
     })?;
-    let mut conn = Conn { stream, input: BytesMut::new(), withdrawals: None };
-    let hello: Hello = conn.recv().await?;
-    let version = *hello.versions.end().min(VERSIONS.end());
-    let verdict = if VERSIONS.contains(&version) && hello.versions.contains(&version) {
-        check(&hello)
-    } else {
-        Err(format!(
-            "{:?} has the versions {:?} of the protocol, and {:?} has {VERSIONS:?}; update the older hathi",
-            hello.from, hello.versions, hello.to
-        ))
-    };
-    if let Err(why) = verdict {
-        conn.send(&ServerGreeting::Refused(why.clone())).await?;
-        return Err(WireError::Refused(why));
-    }
-    conn.send(&ServerGreeting::Accepted { version }).await?;
-    Ok((hello, conn))
+    Conn::new(stream).receive_greeting(check).await
 }
 
 impl Conn {
+    /// Takes a stream whose other end has proved who it is.
+    pub(crate) fn new(stream: impl ByteStream + 'static) -> Self {
+        Self { stream: Box::new(stream), input: BytesMut::new(), withdrawals: None }
+    }
+
+    pub(crate) async fn greet(mut self, hello: &Hello) -> Result<Self, WireError> {
+        // A server that has refused our certificate has closed, and its reason waits to be read.
+        let sent = self.send(hello).await;
+        match self.recv().await? {
+            ServerGreeting::Accepted { .. } => sent.map(|()| self),
+            ServerGreeting::Refused(why) => Err(WireError::Refused(why)),
+        }
+    }
+
+    /// `check` returns the reason if this client is refused.
+    pub(crate) async fn receive_greeting(
+        mut self,
+        check: impl FnOnce(&Hello) -> Result<(), String>,
+    ) -> Result<(Hello, Self), WireError> {
+        let hello: Hello = self.recv().await?;
+        let version = *hello.versions.end().min(VERSIONS.end());
+        let verdict = if VERSIONS.contains(&version) && hello.versions.contains(&version) {
+            check(&hello)
+        } else {
+            Err(format!(
+                "{:?} has the versions {:?} of the protocol, and {:?} has {VERSIONS:?}; update the older hathi",
+                hello.from, hello.versions, hello.to
+            ))
+        };
+        if let Err(why) = verdict {
+            self.send(&ServerGreeting::Refused(why.clone())).await?;
+            return Err(WireError::Refused(why));
+        }
+        self.send(&ServerGreeting::Accepted { version }).await?;
+        Ok((hello, self))
+    }
+
     /// Returns a connection that receives nothing after a change of `withdrawals`. It can still send, so a request that
     /// has replaced the credentials gets its answer.
     pub(crate) fn until_withdrawal(self, withdrawals: watch::Receiver<()>) -> Self {

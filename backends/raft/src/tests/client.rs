@@ -23,7 +23,7 @@ const TIMING: Timing = Timing { ttl: 15, loop_wait: 1, retry_timeout: 3 };
 
 fn tool(addrs: &[&String], password: &str) -> Arc<dyn Dcs> {
     let addrs = addrs.iter().map(|addr| (*addr).clone()).collect();
-    let config = ClientConfig { addrs, credentials: super::passwords(&[password]) };
+    let config = ClientConfig { addrs, credentials: super::passwords(&[password]), socket: None };
     connect(config, scope()).expect("an address")
 }
 
@@ -221,6 +221,21 @@ async fn the_files_are_private() {
     assert_eq!(new.metadata().expect("a directory").permissions().mode() & 0o777, 0o700);
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_user_of_a_member_needs_no_credential_on_its_socket() {
+    let group = Group::start(2).await;
+    let read = async |socket_of: usize, password: &str| {
+        let socket = Some(crate::local_socket::path(&group.node(socket_of).data.path));
+        let (addrs, credentials) = (vec![group.addrs[0].clone()], super::passwords(&[password]));
+        let client = connect(ClientConfig { addrs, credentials, socket }, scope());
+        client.expect("an address").load(Freshness::Latest, Deadline::in_ms(120_000)).await
+    };
+    read(0, "falsch").await.expect("an answer through the socket");
+    // The socket of another member leaves only the network.
+    refused(read(1, "falsch").await);
+    read(1, "geheim").await.expect("an answer through the network");
+}
+
 /// Each mistake of an operator is one clear line, and does not take all the time there is.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn each_mistake_is_one_line() {
@@ -232,8 +247,11 @@ async fn each_mistake_is_one_line() {
     let line = refused(tool(&[dead, own], "falsch").load(Freshness::Latest, long()).await);
     assert!(line.contains(own.as_str()) && line.contains("another raft.password"), "{line}");
 
-    let addrs =
-        ClientConfig { addrs: vec![own.clone()], credentials: super::passwords(&["geheim"]) };
+    let addrs = ClientConfig {
+        addrs: vec![own.clone()],
+        credentials: super::passwords(&["geheim"]),
+        socket: None,
+    };
     let other = connect(addrs, Scope::new("service", "x")).expect("an address");
     let line = refused(other.delete_cluster(long()).await);
     assert!(line.contains("its cluster is not \"/service/x/\""), "{line}");

@@ -94,7 +94,8 @@ impl Store for Running {
             return member;
         }
         let addrs = self.group.addrs.clone();
-        let config = ClientConfig { addrs, credentials: super::passwords(&["geheim"]) };
+        let config =
+            ClientConfig { addrs, credentials: super::passwords(&["geheim"]), socket: None };
         let tool = connect(config, scope()).expect("an address");
         Arc::new(MemberAndTool { member, tool })
     }

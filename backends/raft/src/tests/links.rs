@@ -44,7 +44,7 @@ async fn works_around_a_broken_link() -> bool {
     tokio::time::timeout(soon().left(), is_seen).await.expect("the watch goes on");
     assert_eq!(store.load(Freshness::Watched, soon()).await.expect("read").status, status(7));
     let addrs = vec![group.addrs[cut].clone()];
-    let config = ClientConfig { addrs, credentials: super::passwords(&["geheim"]) };
+    let config = ClientConfig { addrs, credentials: super::passwords(&["geheim"]), socket: None };
     let client = crate::connect(config, scope()).expect("a client");
     assert_eq!(client.load(Freshness::Latest, soon()).await.expect("read").status, status(7));
     let is_undisturbed = group.leader_now() == Some(leader) && group.term(cut) == term;

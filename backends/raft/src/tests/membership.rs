@@ -96,7 +96,11 @@ impl Group {
     }
 
     fn client_config(&self, n: usize) -> ClientConfig {
-        ClientConfig { addrs: vec![self.addrs[n].clone()], credentials: passwords(&["geheim"]) }
+        ClientConfig {
+            addrs: vec![self.addrs[n].clone()],
+            credentials: passwords(&["geheim"]),
+            socket: None,
+        }
     }
 
     fn admin(&self, n: usize) -> Arc<dyn EmbeddedStore> {
