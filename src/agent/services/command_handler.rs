@@ -225,8 +225,10 @@ impl CommandHandler {
             return Err(ConfigOutcome::Dangerous(why));
         }
         let by = Deadline::in_ms(PARAMETER_CHECK_LIMIT_MS);
-        let known = self.configuration.check_document(before, by).await;
-        let new = self.configuration.check_document(after, by).await.without(&known);
+        let mut new = self.configuration.check_document(after, by).await;
+        if !new.by_agent.is_empty() || !new.by_postgres.is_empty() {
+            new = new.without(&self.configuration.check_document(before, by).await);
+        }
         let refused = refused_paths(&new.by_postgres);
         let DocumentIssues { by_agent, by_postgres, unchecked } = new;
         let is_strict = self.configuration.is_strict();

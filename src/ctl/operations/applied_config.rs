@@ -94,8 +94,9 @@ pub async fn warn_unless_in_force(
             is_config_pending(context, leader, hash, by).await.map(|it| (!it).then_some(()))
         };
         Wait::every(POLL_INTERVAL).until(look).await.ok()?;
-        let profile = fetch_profile(context, leader).await.ok()?;
-        Some((profile, fetch_status(context, leader).await.ok()?.refused_settings))
+        let (profile, status) =
+            tokio::join!(fetch_profile(context, leader), fetch_status(context, leader));
+        Some((profile.ok()?, status.ok()?.refused_settings))
     };
     let Ok(Some((profile, refusals))) = tokio::time::timeout(LONG_TIMEOUT, ask).await else {
         return false;

@@ -43,10 +43,12 @@ impl ConfigCheck {
         before: &Map<String, Value>,
         after: &Map<String, Value>,
     ) -> CheckFindings {
-        let ((mut new, unchecked), (old, _)) =
-            tokio::join!(self.check_document(after), self.check_document(before));
-        new.mistakes.retain(|text| !old.mistakes.contains(text));
-        new.remarks.retain(|text| !old.remarks.contains(text));
+        let (mut new, unchecked) = self.check_document(after).await;
+        if new != CheckFindings::default() {
+            let (old, _) = self.check_document(before).await;
+            new.mistakes.retain(|text| !old.mistakes.contains(text));
+            new.remarks.retain(|text| !old.remarks.contains(text));
+        }
         new.remarks.extend(self.ineffective_parameters(before, after));
         new.remarks.extend(self.overridden_keys(before, after));
         new.remarks
