@@ -6,6 +6,7 @@ use hathi_model::effects::{PgError, StartOutcome};
 use hathi_pgclient::session::ConnectTarget;
 use hathi_postgres_data_dir::blocking::run_blocking;
 use hathi_postgres_programs::subprocess::{CancelSwitch, SubprocessOptions};
+use hathi_postgres_server::accepted_settings::parameter_check::read_parameter;
 use hathi_postgres_server::state::role_on_disk;
 use hathi_postgres_settings::postgresql_conf::RecoverySettings;
 use hathi_process::PidFile;
@@ -23,6 +24,12 @@ impl LocalPostgres {
     /// The switch that [`Postgres::cancel`](hathi_model::ports::Postgres::cancel) sets.
     pub fn cancel_switch(&self) -> &CancelSwitch {
         &self.server.cancel
+    }
+
+    /// True if the files of the server are known to turn archiving off. Marks for the archiver then mean nothing.
+    pub async fn is_archive_mode_off(&self) -> bool {
+        let (cancel, settings) = (&self.server.cancel, self.server.settings());
+        read_parameter(cancel, &settings, "archive_mode").await.is_ok_and(|mode| mode == "off")
     }
 
     /// Runs a command line of the operator as the other scripts are run, and ends it at `by`.

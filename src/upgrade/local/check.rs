@@ -267,7 +267,8 @@ fn server_checks(upgrade: &Upgrade, from: u32, settings: &PostgresSettings) -> [
         (
             is_leader,
             "SELECT format('%s WAL files wait for the archive: fix archive_command, or let it catch up', count(*)) \
-             FROM pg_ls_archive_statusdir() WHERE name LIKE '%.ready' HAVING min(modification) < now() - interval '10 s'"
+             FROM pg_ls_archive_statusdir() WHERE name LIKE '%.ready' AND current_setting('archive_mode') <> 'off' \
+             HAVING min(modification) < now() - interval '10 s'"
                 .into(),
         ),
         (

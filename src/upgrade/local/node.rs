@@ -96,7 +96,11 @@ impl Node for LocalUpgrader {
 
     async fn run_pg_upgrade(&self, upgrade: &Upgrade) -> Result<Bundle, String> {
         let (programs, layout) = (self.programs(upgrade).await?, self.layout(&upgrade.id));
-        self.with_layout(&upgrade.id, Layout::ensure_archived).await?;
+        if let Err(why) = self.with_layout(&upgrade.id, Layout::ensure_archived).await
+            && !self.postgres.is_archive_mode_off().await
+        {
+            return Err(why);
+        }
         // Otherwise the agent would take the servers of pg_upgrade for its own.
         self.with_layout(&upgrade.id, Layout::move_old_data).await?;
         let upgraded =

@@ -11,7 +11,7 @@ use hathi_test_support::writers::TABLE;
 use hathi_test_support::{Cluster, ClusterOptions, Store, Writers, postgresql, sql, yaml};
 use serde_json::json;
 use std::path::PathBuf;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
 const ETCD: Store = Store::Etcd { members: 1 };
 
@@ -688,6 +688,19 @@ async fn wal_that_is_not_archived_ends_the_upgrade() {
     go_on(&cluster, "archive");
     let is_archived = || async { archive.join(&last).exists().then_some(()).ok_or(last.clone()) };
     cluster.wait("the last WAL in the archive", is_archived).await;
+}
+
+/// PostgreSQL keeps the marks of an archiver that was turned off.
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn a_mark_without_an_archive_is_no_obstacle() {
+    let mut options = options(ETCD);
+    options.nodes = 1;
+    let cluster = Cluster::start(options).await;
+    let (leader, contents) = fill(&cluster).await;
+    let mark = cluster.nodes[leader].data().join("pg_wal/archive_status/00000001.history.ready");
+    std::fs::File::create(mark).and_then(|it| it.set_modified(UNIX_EPOCH)).expect("an old mark");
+    upgrade(&cluster, 17, "").await;
+    all_are_whole(&cluster, 17, &contents).await;
 }
 
 /// From PostgreSQL 17 on a consumer goes on, and receives every row once.
