@@ -11,6 +11,9 @@ pub const REPOSITORY_METHOD: &str = "repository";
 /// While this file is in the data directory, the standby's recovery reads the archive.
 pub const NEEDS_ARCHIVE_FILE: &str = "pgsql_tmp.hathi.needs_archive";
 
+/// The most processes of a restore. Each has its own connection to the repository.
+const MAX_PROCESSES: usize = 8;
+
 /// Begins the name of a note about damage. It is an annotation of a backup for pgBackRest, and an empty file for Barman.
 const DAMAGE_PREFIX: &str = "hathi-damaged-";
 
@@ -260,12 +263,23 @@ impl Repository {
             ToolAction::AcceptUpgrade => format!("{local} --no-online stanza-upgrade"),
             ToolAction::Restore { backup, tablespaces } => format!(
                 "{local} --repo=1 --set={backup} --target-timeline=current {} restore",
-                tablespaces.map_or(String::new(), |(_, to)| format!(
+                tablespaces.map_or_else(|| self.processes_option(), |(_, to)| format!(
                     "--no-link-all --reset-link-map --reset-tablespace-map --tablespace-map-all={}",
                     quote(to)
                 ))
             ),
         }
+    }
+
+    /// Returns the words with which a restore uses the processors of a machine whose server is down. An option would
+    /// override pgBackRest's own file, so the help is asked whether that has a value.
+    fn processes_option(&self) -> String {
+        let count =
+            std::thread::available_parallelism().map_or(1, |it| it.get().min(MAX_PROCESSES));
+        format!(
+            "$(pgbackrest --stanza={} help restore process-max | grep -q ^current: || echo --process-max={count})",
+            self.cluster
+        )
     }
 
     fn barman_command(&self, action: ToolAction<'_>, data_dir: &str, major: Option<u32>) -> String {
@@ -352,6 +366,22 @@ impl Repository {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_restore_has_several_processes_unless_the_operator_has_chosen() {
+        let repository = Repository::parse("/srv", None, "main").unwrap();
+        let action = ToolAction::Restore { backup: "1F", tablespaces: None };
+        let line = repository.command(action, Path::new("/d"), Some(17));
+        for (help, expected) in [("default: 1", true), ("current: 1\ndefault: 1", false)] {
+            let tool = format!(
+                "pgbackrest() {{ if test $2 = help; then echo '{help}'; else echo $*; fi; }}; {line}"
+            );
+            let run = std::process::Command::new("sh").args(["-c", &tool]).output().unwrap();
+            let words = String::from_utf8(run.stdout).unwrap();
+            assert!(words.ends_with(" restore\n"), "{words}");
+            assert_eq!(words.contains("--process-max="), expected, "{words}");
+        }
+    }
 
     #[test]
     fn a_repository_is_a_directory_or_a_bucket() {

@@ -259,7 +259,8 @@ pub(crate) fn restore_command_line(repository: &Repository, range: &Range, to: &
     let is_closed = Path::new("/var/spool/pgbackrest/archive").try_exists().is_err();
     let spool =
         if is_closed { format!("PGBACKREST_SPOOL_PATH={} ", quote(to)) } else { String::new() };
-    format!("env {spool}{}", repository.command(action, to, Some(range.backup.major)))
+    let line = repository.command(action, to, Some(range.backup.major));
+    shell_words::join(["/bin/sh", "-c", &format!("exec env {spool}{line}")])
 }
 
 #[cfg(test)]
