@@ -1,6 +1,7 @@
 //! Asks the members for their slots, subscriptions and archive: for the plan of a restore or an upgrade, and afterwards
 //! until the cluster is as safe as before. The agents report them, because the command may have no login to PostgreSQL.
 
+use crate::connection::ClusterChanges;
 use crate::model::consumers::{self, DataChange};
 use crate::model::protection::{Attempts, Expectation, Shortfall};
 use crate::model::{dynamic_settings, schedule};
@@ -106,6 +107,7 @@ impl Driver<'_> {
     ) -> Result<Vec<Shortfall>, CtlError> {
         let (mut pause, mut at_work_since) = (FIRST_PAUSE, None::<Instant>);
         let (mut attempts, mut hint_at) = (Attempts::new(), Some(Instant::now() + HINT_DELAY));
+        let mut changes = ClusterChanges::of([&self.cluster]);
         let look = async |wait: &mut Wait| {
             let began = Instant::now();
             // The time in which a standby is at work does not count.
@@ -145,7 +147,13 @@ impl Driver<'_> {
                     R::KIND.name()
                 ));
             }
-            (wait.interval, pause) = (pause, (pause * 2).min(LONGEST_PAUSE));
+            (wait.interval, pause) = if is_at_work {
+                // The store shows the end of a copy or a start, and the rest follows within moments.
+                changes.next(Instant::now() + LONGEST_PAUSE).await;
+                (Duration::ZERO, FIRST_PAUSE)
+            } else {
+                (pause, (pause * 2).min(LONGEST_PAUSE))
+            };
             at_work_since = is_at_work.then_some(began);
             Ok(None)
         };

@@ -287,9 +287,10 @@ impl Bootstrapper {
                         }
                     }
                 }
+                // Only logins become rarer. A look at the file costs nothing.
+                pause = (pause * 2).min(Duration::from_millis(500));
             }
             tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(Duration::from_millis(500));
         }
     }
 
