@@ -133,6 +133,24 @@ pub fn linked_directories(data_dir: &Path) -> Vec<(PathBuf, PathBuf)> {
         .collect()
 }
 
+/// Writes the file systems of these directories to disk, each once. A directory that is absent is left out.
+pub fn sync_file_systems(directories: impl IntoIterator<Item = PathBuf>) -> io::Result<()> {
+    let mut devices = std::collections::BTreeSet::new();
+    for directory in directories.into_iter().filter(|it| it.exists()) {
+        let file = fs_err::File::open(&directory)?;
+        if devices.insert(file.metadata()?.dev()) {
+            rustix::fs::syncfs(file.file()).map_err(|why| with_path(&directory)(why.into()))?;
+        }
+    }
+    Ok(())
+}
+
+/// Writes the data, the WAL and the tablespaces to disk. PostgreSQL's programs would flush the disk once for each file.
+pub fn sync_data(data_dir: &Path) -> io::Result<()> {
+    let linked = linked_directories(data_dir).into_iter().map(|(_, target)| target);
+    sync_file_systems(linked.chain(["pg_wal", "base", "."].map(|name| data_dir.join(name))))
+}
+
 /// Removes a data directory and all directories linked from it. A mount point is emptied. If the data directory is a
 /// link to a directory with files, only the link is removed, as under Patroni.
 pub fn remove_tree(data_dir: &Path) -> io::Result<()> {

@@ -13,7 +13,7 @@
 //! that begin like this one.
 
 use crate::agent_files::STAGE_DIR;
-use crate::atomic_files::{linked_directories, replace};
+use crate::atomic_files::{linked_directories, replace, sync_file_systems};
 use crate::blocking::run_blocking;
 use crate::disk_space::{copied_bytes, measure};
 use crate::orphaned_processes;
@@ -22,7 +22,6 @@ use hathi_disk::{on_disk, remove, with_path};
 use hathi_postgres_formats::backup_label::{WalPosition, redo_start};
 use hathi_postgres_formats::control_file;
 use std::collections::BTreeMap;
-use std::fs::File;
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
@@ -174,16 +173,8 @@ impl Stage {
 
     /// Makes everything durable that was written to the stage or the data directory, directories included.
     pub fn sync(&self) -> io::Result<()> {
-        let mut file_systems = BTreeMap::new();
-        for stage_dir in
-            self.external_directories().into_iter().chain([self.0.join("base"), self.0.clone()])
-        {
-            // A tablespace may have been dropped before the backup began.
-            if stage_dir.exists() {
-                file_systems.insert(stage_dir.metadata()?.dev(), File::open(&stage_dir)?);
-            }
-        }
-        Ok(file_systems.values().try_for_each(rustix::fs::syncfs)?)
+        let own = [self.0.join("base"), self.0.clone()];
+        sync_file_systems(self.external_directories().into_iter().chain(own))
     }
 
     /// Removes the stage. An interruption leaves what tells the next call where its parts are.

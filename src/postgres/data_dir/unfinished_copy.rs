@@ -14,17 +14,17 @@
 //! A delta copy needs no mark, because it removes `pg_control` first and writes it last.
 
 use crate::agent_files::{UNFINISHED_FILE, is_agent_file};
-use crate::atomic_files::{linked_directories, list_if_present, replace};
+use crate::atomic_files::{list_if_present, replace, sync_data};
 use crate::is_content;
 use crate::old_data::with_suffix;
-use hathi_disk::{sync, sync_parent, with_path};
+use hathi_disk::{sync, sync_parent};
 use hathi_model::observation::CopyMark;
 use hathi_postgres_formats::control_file;
 use hathi_process::PidFile;
 use hathi_process::directory_lock::is_mount_point;
-use rustix::fs::{XattrFlags, getxattr, removexattr, setxattr, syncfs};
+use rustix::fs::{XattrFlags, getxattr, removexattr, setxattr};
 use std::ffi::OsString;
-use std::fs::{self, File};
+use std::fs;
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -181,10 +181,7 @@ pub fn finish(data_dir: &Path) -> io::Result<()> {
     if read(data_dir).is_none() {
         return Ok(());
     }
-    let linked = linked_directories(data_dir).into_iter().map(|(_, target)| target);
-    for directory in linked.filter(|it| it.exists()).chain([data_dir.to_owned()]) {
-        File::open(&directory).and_then(|it| Ok(syncfs(it)?)).map_err(with_path(&directory))?;
-    }
+    sync_data(data_dir)?;
     unmark(data_dir)
 }
 
@@ -272,7 +269,7 @@ mod tests {
             let data = root.path().join("data");
             begin(&data).unwrap();
             fs::create_dir(&data).unwrap();
-            File::create(data.join(START_FILE)).unwrap().set_modified(written).unwrap();
+            fs::File::create(data.join(START_FILE)).unwrap().set_modified(written).unwrap();
             if let Some(started) = started {
                 let seconds = started.duration_since(UNIX_EPOCH).unwrap().as_secs();
                 fs::write(data.join("postmaster.pid"), format!("7\n/d\n{seconds}\n")).unwrap();

@@ -16,11 +16,13 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 pub const RESTORE_COMMAND: &str = "restore_command";
+/// How a start after a crash, a copy or a rewind writes the data to disk. PostgreSQL has it from version 14 on.
+pub const RECOVERY_SYNC: &str = "recovery_init_sync_method";
 
 /// Parameters that always have the configured value: the agent manages them, or needs them to find the
 /// server.
-const NEVER_REVERTED: [&str; 4] =
-    ["synchronous_standby_names", "listen_addresses", "port", "cluster_name"];
+const NEVER_REVERTED: [&str; 5] =
+    ["synchronous_standby_names", "listen_addresses", "port", "cluster_name", RECOVERY_SYNC];
 
 /// Returns the path of this member's record.
 pub fn record_file(settings: &PostgresSettings) -> PathBuf {

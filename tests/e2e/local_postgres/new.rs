@@ -54,6 +54,7 @@ async fn a_new_cluster_has_its_users_and_files() {
         .sql("SELECT has_function_privilege('rewinder', 'pg_read_binary_file(text)', 'EXECUTE')")
         .await;
     assert_eq!(granted, "t");
+    assert_eq!(node.sql("SHOW recovery_init_sync_method").await, "syncfs");
     let said = std::fs::read_to_string(&hook).unwrap();
     assert!(said.contains("dbname=postgres user=postgres host=localhost port="), "{said}");
     assert!(

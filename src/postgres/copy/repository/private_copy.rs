@@ -78,7 +78,9 @@ impl<'a> PrivateCopy<'a> {
     ) -> Result<PrivateServer, BackupError> {
         let Self { range, live, settings, preamble, .. } = self;
         let fetch = damage::restore_command(&self.command(ToolAction::FetchWal), &range.next);
-        let small = ["--shared_buffers=128MB", "--huge_pages=off", "--max_wal_size=1GB"];
+        // No copy is used after a crash.
+        let small =
+            ["--shared_buffers=128MB", "--huge_pages=off", "--max_wal_size=1GB", "--fsync=off"];
         let quiet = (range.backup.major >= 17).then_some("--event_triggers=off");
         let options = small.into_iter().chain(quiet).map(String::from);
         let options = options.chain([format!("--restore_command={fetch}")]).collect();

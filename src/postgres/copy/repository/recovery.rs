@@ -15,6 +15,7 @@ use hathi_postgres_formats::file_bytes;
 use hathi_postgres_formats::wal_record::segment_name;
 use hathi_postgres_formats::{control_file, included_files, timeline_history};
 use hathi_postgres_settings::PostgresSettings;
+use hathi_postgres_settings::last_start::RECOVERY_SYNC;
 use hathi_postgres_settings::postgresql_conf::cleaned_auto_conf;
 use hathi_process::PidFile;
 use rustix::process::{Pid, Signal, kill_process, set_parent_process_death_signal};
@@ -246,6 +247,7 @@ pub async fn restore_for_bootstrap(
     let mode = if settings.repository.is_some() { "on" } else { "off" };
     let fetch = repository.command(ToolAction::FetchWal, data_dir, None);
     let mut options = vec![format!("--restore_command={fetch}"), format!("--archive_mode={mode}")];
+    options.extend((range.backup.major >= 14).then(|| format!("--{RECOVERY_SYNC}=syncfs")));
     // The original's machine may have been larger.
     let size = |name| Some(format!("--{name}={}", settings.parameters.get(name)?));
     options.extend(["shared_buffers", "max_wal_size"].into_iter().filter_map(size));

@@ -11,6 +11,7 @@ use hathi_model::effects::PgError;
 use hathi_model::observation::{ControlState, UnfinishedRewind};
 use hathi_model::upstream::{TimelineEnd, Upstream};
 use hathi_pgclient::conninfo::{Conninfo, ServerAddress};
+use hathi_postgres_data_dir::atomic_files::sync_data;
 use hathi_postgres_data_dir::delta_stage::discard_stage;
 use hathi_postgres_data_dir::{major_version, orphaned_processes};
 use hathi_postgres_formats::control_file::ControlFile;
@@ -126,6 +127,9 @@ impl Rewinder {
         self.data_dir.mark_rewind(&rewind).await?;
         let mut is_half_written = unfinished.is_some();
         let result = self.run_rewind(settings, &info, &passfile, &mut is_half_written).await;
+        if result.is_ok() {
+            self.data_dir.change(OPERATION, sync_data).await?;
+        }
         if result.is_ok() || !is_half_written {
             // Before the mark goes, because the next agent would take the source's files for the member's own.
             self.copy_target.restore_own_files(settings, PreservedFiles::restore).await?;
@@ -200,8 +204,8 @@ impl Rewinder {
         let mut fetched = Vec::new();
         loop {
             let mut command = Command::new(settings.binary("pg_rewind"));
-            // With this option, pg_rewind reports whether it has begun to write.
-            command.arg("--progress");
+            // With the first option, pg_rewind reports whether it has begun to write. The caller syncs the result.
+            command.args(["--progress", "--no-sync"]);
             if *is_half_written {
                 // pg_rewind would otherwise run a server on the half written data.
                 command.arg("--no-ensure-shutdown");

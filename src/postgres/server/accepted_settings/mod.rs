@@ -11,13 +11,16 @@ use hathi_postgres_data_dir::atomic_files::{mode_for, replace_if_changed};
 use hathi_postgres_data_dir::blocking::run_blocking;
 use hathi_postgres_formats::file_bytes;
 use hathi_postgres_settings::file_operations::ensure_base;
+use hathi_postgres_settings::last_start::RECOVERY_SYNC;
 use hathi_postgres_settings::postgresql_conf::{HEADER, is_generated, written_value};
 use hathi_postgres_settings::protections::is_protection;
 use hathi_postgres_settings::{FIRST_MAJOR_WITH_WAL_SUMMARIES, PostgresSettings, auto_conf};
 use hathi_process::ProcessId;
+use hathi_process::directory_lock::is_mount_point;
 use parameter_check::{AcceptedParameters, TrialCache, TrialKey};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -61,9 +64,17 @@ impl ParameterChecker {
             // The write that follows reports the same errors.
             let _ = ensure_base(&task_settings);
             let written = file_bytes::read_lossy(task_settings.config_file()).unwrap_or_default();
-            (task_settings.missing_programs(), TrialKey::new(&task_settings, running), written)
+            let trial_key = TrialKey::new(&task_settings, running);
+            (
+                task_settings.missing_programs(),
+                trial_key,
+                written,
+                has_mounts(&task_settings.data_dir),
+            )
         });
-        let Some((missing_programs, trial_key, written)) = read.await else { return settings };
+        let Some((missing_programs, trial_key, written, has_mounts)) = read.await else {
+            return settings;
+        };
         if running.is_none() {
             // The agent runs the check again before each start.
             self.memory.failure.lock().take();
@@ -92,6 +103,10 @@ impl ParameterChecker {
         {
             // A delta copy needs the summaries.
             adapted.parameters.insert("summarize_wal".into(), "on".into());
+        }
+        if accepted.major >= 14 && !has_mounts {
+            // The default flushes the disk once for each file, and each database has three hundred.
+            adapted.parameters.entry(RECOVERY_SYNC.into()).or_insert_with(|| "syncfs".into());
         }
         let adapted = Arc::new(adapted);
         let write = adapted.clone();
@@ -251,11 +266,17 @@ fn with_written_values(settings: &PostgresSettings, written: &str) -> PostgresSe
         ..AcceptedParameters::default()
     };
     let mut settings = apply_accepted(settings, &kept);
-    // The agent adds this one itself, and a gap in the summaries would prevent a delta copy.
+    // The agent adds these itself, and a gap in the summaries would prevent a delta copy.
+    for name in ["summarize_wal", RECOVERY_SYNC] {
+        settings.parameters.extend(written_value(written, name).map(|it| (name.into(), it)));
+    }
     settings
-        .parameters
-        .extend(written_value(written, "summarize_wal").map(|it| ("summarize_wal".into(), it)));
-    settings
+}
+
+/// True if the WAL or the tables are on a file system that no link leads to, which PostgreSQL's `syncfs` would miss.
+fn has_mounts(data_dir: &Path) -> bool {
+    let parts = ["pg_wal", "base"].map(|name| data_dir.join(name));
+    parts.iter().any(|it| is_mount_point(it) && !(it.ends_with("pg_wal") && it.is_symlink()))
 }
 
 /// Gives each protection that was left out the value of this postgresql.conf, so that a typing error does not turn it
