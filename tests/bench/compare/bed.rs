@@ -53,8 +53,8 @@ impl Bed {
         if is_smoke {
             (scene.megabytes, scene.databases) = (scene.megabytes.min(15), scene.databases.min(2));
         }
-        // Its copies of the data, the WAL of each, and the old data that a restore keeps.
-        let needed = 3 * scene.members as u64 * u64::from(scene.megabytes + 8 * scene.databases);
+        // Tables also have their WAL, and the old data that a restore keeps.
+        let needed = scene.members as u64 * u64::from(3 * scene.megabytes + 10 * scene.databases);
         let disk = rustix::fs::statvfs(std::env::temp_dir()).expect("the temporary directory");
         assert!((disk.f_bavail * disk.f_frsize) >> 20 > needed, "TMPDIR lacks {needed} MB");
         let links = (scene.round_trip_ms > 0).then(|| DelayedLinks::lay(&network).expect("links"));

@@ -77,13 +77,15 @@ backups() { # on|off: with a backup and some WAL after it, or with nothing that 
     mkdir -p repository
     if [ "$1" = on ]; then
         edit_files --arg at "$WORK/repository" ".backup = {repository: \$at, verify_schedule: \"never\"}"
+        # As if the server had always archived. Otherwise its next checkpoints would give the archiver the WAL of `fill`.
+        sql -c "SELECT '$LEADER/hathi-$CLUSTER/pg_wal/archive_status/' || name || '.done' FROM pg_ls_waldir()
+            WHERE name < pg_walfile_name(pg_current_wal_lsn()) AND length(name) = 24" | xargs -r touch
     else
         edit_files 'del(.backup)'
     fi
     kill -HUP $AGENTS
     restarted_with archive_mode "$1"
-    # An upgrade would wait for the WAL that was not archived any more.
-    [ "$1" = on ] || { rm -f node?/*/pg_wal/archive_status/*.ready && return; }
+    [ "$1" = on ] || return 0
     until says 'can restore 2' ctl backup --list; do sleep 1; done
     shows t "SELECT to_regclass('pgbench_accounts') IS NULL" || pgbench -n -c 4 -t 500
     await shows t "SELECT last_archived_wal >= '$(sql -c 'SELECT pg_walfile_name(pg_switch_wal())')' FROM pg_stat_archiver"
