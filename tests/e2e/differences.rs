@@ -1,4 +1,4 @@
-//! Keeps the table of differences in docs/differences.md complete.
+//! Keeps the table of differences in docs/patroni.md complete.
 
 use crate::ctl::comparison::INTENDED;
 use std::collections::BTreeSet;
@@ -9,7 +9,7 @@ fn read(path: &str) -> String {
 
 #[test]
 fn each_difference_that_a_comparison_tolerates_is_listed() {
-    let page = read("docs/differences.md");
+    let page = read("docs/patroni.md");
     let rows = page.lines().filter(|line| line.starts_with('|'));
     let comments = rows.filter_map(|row| row.split_once("<!--")).map(|(_, comment)| comment);
     let listed: BTreeSet<&str> = comments.flat_map(|it| it.split([' ', ',', ';'])).collect();
@@ -24,5 +24,5 @@ fn each_difference_that_a_comparison_tolerates_is_listed() {
         tolerated.extend(names.into_iter().map(str::to_owned));
     }
     tolerated.retain(|name| !listed.contains(name.as_str()));
-    assert!(tolerated.is_empty(), "docs/differences.md lacks {tolerated:?}");
+    assert!(tolerated.is_empty(), "docs/patroni.md lacks {tolerated:?}");
 }

@@ -1,4 +1,4 @@
-//! Executes the runbooks: each test causes the fault, runs the `sh` blocks of the page as they are
+//! Executes the repairs of docs/problems.md: each test causes the fault, runs the `sh` blocks of the page as they are
 //! written, and checks the result. A block that no test ran is a failure.
 //!
 //! Each cluster has three machines, which run the files of `hathi init`: with TLS, quorum commit and fast failover.
@@ -16,7 +16,22 @@ use std::sync::Arc;
 
 const SLOT: &str = "forgotten";
 
+/// Returns the parts of a page, each of which begins with a heading of the second level.
+fn parts(page: &str) -> Vec<String> {
+    let text = std::fs::read_to_string(crate::checkout().join("docs").join(page)).expect(page);
+    text.split("\n## ").map(|part| format!("## {part}")).collect()
+}
+
+fn title(part: &str) -> &str {
+    part.lines().next().unwrap_or_default().trim_start_matches(['#', ' '])
+}
+
 impl Runbook {
+    /// Opens one part of a page whose other parts have tests of their own.
+    pub(super) fn part(page: &str, heading: &str) -> Self {
+        Self::parse(parts(page).iter().find(|part| title(part) == heading).expect(heading))
+    }
+
     /// Runs the commands of a section once, on node `i`.
     async fn run(&mut self, cluster: &mut Cluster, i: usize, heading: &str) {
         for block in self.blocks(heading) {
@@ -154,31 +169,32 @@ async fn lose_the_votes(cluster: &mut Cluster, network: &Network, primary: usize
     cluster.wait("a free leader lock", probe).await;
 }
 
+/// A test answers only for the commands of its own part of a page.
 #[test]
-fn each_runbook_has_a_test() {
-    let pages = crate::checkout().join("docs/runbooks");
-    for page in std::fs::read_dir(pages).expect("the runbooks").flatten() {
-        let opened = format!("open(\"runbooks/{}\")", page.file_name().display());
-        let tests = [include_str!("runbooks.rs"), include_str!("how_to/backups.rs")];
-        assert!(tests.concat().contains(&opened), "no test has {opened}");
+fn each_part_with_commands_has_a_test() {
+    let tests = [include_str!("runbooks.rs"), include_str!("how_to/mod.rs")].concat();
+    for page in ["problems.md", "security.md", "failover.md"] {
+        for part in parts(page).iter().filter(|part| part.contains("```sh")) {
+            let opened = format!("part(\"{page}\", \"{}\")", title(part));
+            assert!(tests.contains(&opened), "no test has {opened}");
+        }
     }
 }
 
 #[test]
 fn no_leader() {
     on_machines(3, |network| async move {
-        let mut book = Runbook::open("runbooks/no-leader.md");
+        let mut book = Runbook::part("problems.md", "No leader");
         let mut cluster = started(&network, Store::Raft, json!({})).await;
 
         prepare(&cluster, 0, "hathi ctl pause --wait; pg_ctl stop").await;
-        book.observe(&cluster, 1, "Find the cause", "Maintenance mode: on").await;
+        book.observe(&cluster, 1, "No leader", "Maintenance mode: on").await;
         book.run(&mut cluster, 1, "End the pause").await;
         let old = whole(&cluster).await;
 
         // Only the machine of the dead primary reaches both standbys.
         lose_the_votes(&mut cluster, &network, old).await;
-        book.observe(&cluster, old, "Find the cause", "1 of 2 votes: the last commits may be")
-            .await;
+        book.observe(&cluster, old, "No leader", "1 of 2 votes: the last commits may be").await;
         book.run(&mut cluster, old, "Bring the former primary back").await;
         network.heal_all();
         let old = whole(&cluster).await;
@@ -193,7 +209,7 @@ fn no_leader() {
 #[test]
 fn two_timelines() {
     on_machines(3, |network| async move {
-        let mut book = Runbook::open("runbooks/two-timelines.md");
+        let mut book = Runbook::part("problems.md", "Two timelines");
         let mut cluster = started(&network, Store::Raft, json!({})).await;
         prepare(&cluster, 1, "hathi ctl pause --wait; pg_ctl promote").await;
         shows(&cluster, 1, "SELECT pg_is_in_recovery()", "f").await;
@@ -205,7 +221,7 @@ fn two_timelines() {
         .await;
         write(&cluster, 0, "CREATE TABLE later AS SELECT 8").await;
 
-        book.observe(&cluster, 1, "Find the member", "\n f\n").await;
+        book.observe(&cluster, 1, "Two timelines", "\n f\n").await;
         book.run(&mut cluster, 1, "Save its data").await;
         book.run(&mut cluster, 1, "Let it follow the leader").await;
         assert_eq!(whole(&cluster).await, 0);
@@ -221,14 +237,14 @@ fn two_timelines() {
 #[test]
 fn a_full_disk() {
     on_machines(3, |network| async move {
-        let mut book = Runbook::open("runbooks/disk-full.md");
+        let mut book = Runbook::part("problems.md", "A full disk");
         let mut cluster =
             initialize(&network, Store::Raft, json!({"slots": {SLOT: {"type": "physical"}}})).await;
         let disk = SmallDisk::under(&cluster, 0);
         start(&mut cluster).await;
         write(&cluster, 0, "CHECKPOINT").await;
         disk.fill();
-        book.observe(&cluster, 0, "Find what takes the space", "0 MB left").await;
+        book.observe(&cluster, 0, "A full disk", "0 MB left").await;
         disk.free();
 
         book.observe(&cluster, 0, "Find what holds the WAL", SLOT).await;
@@ -246,7 +262,7 @@ fn a_full_disk() {
 #[test]
 fn a_lost_dcs() {
     on_machines(3, |network| async move {
-        let mut book = Runbook::open("runbooks/lost-dcs.md");
+        let mut book = Runbook::part("problems.md", "The store is unreachable");
         let mut cluster = started(&network, Store::Etcd { members: 1 }, json!({})).await;
         // A value that no file has.
         prepare(&cluster, 0, "hathi ctl edit-config --force -p work_mem=7MB").await;
@@ -255,8 +271,8 @@ fn a_lost_dcs() {
         }
         cluster.kill_store();
         shows(&cluster, 0, "SELECT pg_is_in_recovery()", "t").await;
-        book.observe(&cluster, 0, "See what the members know", "dcs_last_seen").await;
-        book.observe(&cluster, 0, "See what the members know", "node2 (standby), node3 (standby).")
+        book.observe(&cluster, 0, "The store is unreachable", "dcs_last_seen").await;
+        book.observe(&cluster, 0, "The store is unreachable", "node2 (standby), node3 (standby).")
             .await;
         cluster.restart_store().await;
         book.run(&mut cluster, 0, "Bring the store back").await;
@@ -289,7 +305,7 @@ fn a_lost_dcs() {
 #[test]
 fn a_lost_majority() {
     on_machines(3, |network| async move {
-        let mut book = Runbook::open("runbooks/lost-majority.md");
+        let mut book = Runbook::part("problems.md", "A lost majority");
         let mut cluster = started(&network, Store::Raft, json!({})).await;
         // The survivor loses both at the same moment. Otherwise the cluster could react to the first loss.
         network.cut(&network.isolation(2, Traffic::All));
@@ -305,7 +321,7 @@ fn a_lost_majority() {
                 "{said}"
             );
         }
-        book.observe(&cluster, 2, "See who is left", "1 of 3 voters answer").await;
+        book.observe(&cluster, 2, "A lost majority", "1 of 3 voters answer").await;
         let (code, said) = cluster.run_ctl(2, "dcs recover").await;
         assert!(
             code == 1 && said.contains("This may be lost") && said.contains("| node1"),
@@ -342,14 +358,14 @@ fn a_lost_majority() {
 #[test]
 fn a_lagging_standby() {
     on_machines(3, |network| async move {
-        let mut book = Runbook::open("runbooks/lagging-standby.md");
+        let mut book = Runbook::part("problems.md", "A lagging standby");
         let mut cluster = started(&network, Store::Raft, json!({})).await;
-        let mut index = Runbook::open("runbooks/index.md");
-        index.observe(&cluster, 1, "If you do not know what is wrong", "streaming").await;
+        let mut index = Runbook::part("problems.md", "Find out what is wrong");
+        index.observe(&cluster, 1, "Find out what is wrong", "streaming").await;
 
         write(&cluster, 1, "SELECT pg_wal_replay_pause()").await;
         write(&cluster, 0, "CREATE TABLE later AS SELECT 8").await;
-        book.observe(&cluster, 1, "Find where the WAL waits", "RecoveryPause").await;
+        book.observe(&cluster, 1, "A lagging standby", "RecoveryPause").await;
         book.run(&mut cluster, 1, "Continue the replay").await;
         shows(&cluster, 1, "TABLE later", "8").await;
         book.run(&mut cluster, 1, "End long queries").await;
@@ -359,7 +375,7 @@ fn a_lagging_standby() {
 #[test]
 fn a_wrong_configuration() {
     on_machines(3, |network| async move {
-        let mut book = Runbook::open("runbooks/wrong-configuration.md");
+        let mut book = Runbook::part("problems.md", "A wrong configuration");
         let mut cluster = started(
             &network,
             Store::Raft,
@@ -370,7 +386,7 @@ fn a_wrong_configuration() {
         let right = std::fs::read_to_string(&file).expect("the node's file");
         cluster.change_file(0, |file| file["restapi"]["listen"] = json!("no address"));
         cluster.logged(0, "restapi.listen").await;
-        book.observe(&cluster, 0, "Check the file", "node.yml:2: restapi.listen").await;
+        book.observe(&cluster, 0, "A wrong configuration", "node.yml:2: restapi.listen").await;
 
         let changed =
             right.replace("\"shared_buffers\"", "\"temp_buffers\": \"9MB\", \"shared_buffers\"");
