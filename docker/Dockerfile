@@ -3,7 +3,7 @@
 #
 #   docker build -t hathi:local -f docker/Dockerfile .
 #
-# docs/containers.md explains the arguments.
+# The head of that script explains the arguments.
 
 ARG DEBIAN=bookworm
 

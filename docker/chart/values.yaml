@@ -1,5 +1,5 @@
 # The name of the cluster and of its objects. By default it is the name of the release, and in a subchart that name
-# followed by the name of the subchart.
+# followed by the name of the subchart. A new name makes a new, empty cluster.
 fullnameOverride: ""
 
 # The number of members, 16 at most. With three, one may fail; with five, any two.
@@ -15,7 +15,8 @@ image:
   # The names of Secrets for the registry.
   pullSecrets: []
 
-# A database and its owner, which are created with the cluster. With an empty name there are none.
+# A database and its owner, which are created with the cluster. With an empty name there are none. They cannot be
+# changed later.
 application:
   database: app
   user: app
@@ -24,11 +25,15 @@ application:
 # application-password. Without it a Job generates the passwords once. The running Pods follow a change of any Secret.
 passwordSecret: ""
 # A Secret of yours of the type kubernetes.io/tls, with a certificate authority and its key. Each Pod gets a certificate
-# from it. Without it a Job generates an authority. An intermediate one needs its root as ca.crt.
+# from it. Without it a Job generates an authority. An intermediate one needs its root as ca.crt. Give that root
+# to the clients; they and the members then trust all that it has signed.
 authoritySecret: ""
 # A Secret with a ready-made certificate for PostgreSQL, as cert-manager writes it: tls.crt, tls.key, and the root as ca.crt.
+# It needs only the names that your clients use. The members trust its root too.
 certificateSecret: ""
 # A Secret that is mounted as /etc/pgbackrest. Its key pgbackrest.conf has the credentials for config.backup.repository.
+# For the service account's identity on Amazon's EKS, write repo1-s3-key-type=web-id there in place of the two keys, and
+# name the role in serviceAccount.annotations.
 backupSecret: ""
 
 # Creates the cluster from a backup, as `hathi init --from-backup` does. It needs repository, and purpose (rebuild or copy),
@@ -48,7 +53,7 @@ resources:
   limits: {memory: 1Gi}
 
 # The user and group of the processes, and the group of the volume. Set it to auto if the platform chooses the user, as
-# OpenShift does.
+# OpenShift does. It cannot be changed later.
 userId: 999
 
 # How the members are placed. even: they share a node only if there are too few. required: never. preferred: the scheduler
@@ -68,16 +73,21 @@ serviceAccount:
   annotations: {}
 
 # The Services for writes and for reads. Each takes type (ClusterIP, NodePort or LoadBalancer), annotations,
-# loadBalancerClass, loadBalancerSourceRanges and externalTrafficPolicy.
+# loadBalancerClass, loadBalancerSourceRanges and externalTrafficPolicy. The certificates have only the names inside
+# Kubernetes, so a client outside needs certificateSecret or sslmode=verify-ca. A switchover through a Service takes at
+# least kube-proxy's minSyncPeriod.
 service: {}
 replicaService: {}
 
 # These are added to env, envFrom and volumeMounts of the container with hathi and PostgreSQL, and to the Pod's volumes.
+# Helm cannot see the variables of extraEnvFrom, so make sure that none begins with PATRONI_.
 extraEnv: []
 extraEnvFrom: []
 extraVolumeMounts: []
 extraVolumes: []
 # Further containers. They get the securityContext of hathi's container, except for the keys that they set themselves.
+# One that mounts the volume sockets can log in as the superuser. While one is not ready, its Pod gets no reads, and an
+# update waits.
 sidecars: []
 
 # Keeps the state of the cluster in Endpoints instead of ConfigMaps. It cannot be changed after the installation.

@@ -1,4 +1,4 @@
-//! Runs the examples of docs/backup-commands.md with the real pgBackRest and the real Barman: a standby is made from a backup,
+//! Runs the files of config-examples/backup with the real pgBackRest and the real Barman: a standby is made from a backup,
 //! and the cluster is restored to a point in time. Only addresses and paths of the page are replaced.
 //!
 //! The backup host of Barman is this machine. So a small script stands for ssh: it runs its command here.
@@ -14,18 +14,14 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-/// The data directory of the page's examples.
+/// The data directory of the examples.
 const DATA_DIR: &str = "/var/lib/postgresql/hathi-main";
 
-/// Returns the first example in this language from a section of docs/backup-commands.md, with other values.
-fn example(section: &str, language: &str, values: &[(&str, String)]) -> String {
-    let file = crate::checkout().join("docs/backup-commands.md");
-    let page = std::fs::read_to_string(file).expect("docs/backup-commands.md");
-    let text = page.split("\n## ").find(|text| text.lines().next() == Some(section));
-    let text = text.unwrap_or_else(|| panic!("docs/backup-commands.md has no section {section:?}"));
-    let (_, text) = text.split_once(&format!("```{language}\n")).expect("an example");
-    let (text, _) = text.split_once("```").expect("the end of the example");
-    values.iter().fold(text.to_owned(), |text, (there, here)| {
+/// Returns a file of config-examples/backup, with other values.
+fn example(name: &str, values: &[(&str, String)]) -> String {
+    let file = crate::checkout().join("config-examples/backup").join(name);
+    let text = std::fs::read_to_string(file).expect(name);
+    values.iter().fold(text, |text, (there, here)| {
         assert!(text.contains(there), "{there:?} is not in the example any more: {text}");
         text.replace(there, here)
     })
@@ -33,7 +29,7 @@ fn example(section: &str, language: &str, values: &[(&str, String)]) -> String {
 
 /// Adds an example to the file of node `i`.
 fn add_to_file(cluster: &Cluster, i: usize, text: &str) {
-    let change = hathi_config::parse_yaml("docs/backup-commands.md", text);
+    let change = hathi_config::parse_yaml("the example", text);
     let change = change.unwrap_or_else(|problem| panic!("{problem:?}: {text}"));
     cluster.change_file(i, |file| yaml::merge(file, &change));
 }
@@ -135,7 +131,6 @@ async fn restore_to(cluster: &Cluster, moment: &str) {
 /// Starts a cluster with the example of pgBackRest. It has the rows 1 and 2, a backup, and standbys that are made from that.
 /// Returns it with the beginning of a command for the first node.
 async fn cluster_with_pgbackrest(options: ClusterOptions) -> (Cluster, String) {
-    const SECTION: &str = "Back up with pgBackRest";
     let mut cluster = Cluster::prepare(options).await;
     let repository = make_directory(&cluster, "repository").display().to_string();
     let program = |cluster: &Cluster, i: usize| {
@@ -148,8 +143,7 @@ async fn cluster_with_pgbackrest(options: ClusterOptions) -> (Cluster, String) {
         let global = format!("[global]\nlock-path={home}/lock\nlog-level-file=off\n");
         let port = format!("pg1-port={}\npg1-user={}", node.pg_port, sql::SUPERUSER);
         let file = example(
-            SECTION,
-            "ini",
+            "pgbackrest.conf",
             &[
                 ("[global]\n", global),
                 ("/var/lib/pgbackrest", repository.clone()),
@@ -160,7 +154,7 @@ async fn cluster_with_pgbackrest(options: ClusterOptions) -> (Cluster, String) {
         );
         std::fs::write(node.dir.join("pgbackrest.conf"), file).expect("pgbackrest.conf");
         let program = program(&cluster, i);
-        add_to_file(&cluster, i, &example(SECTION, "yaml", &[("pgbackrest --stanza", program)]));
+        add_to_file(&cluster, i, &example("pgbackrest.yml", &[("pgbackrest --stanza", program)]));
     }
     // The embedded store begins with all of its members. The other two get no data before there is a backup.
     let trigger = cluster.dir().join("backup-is-made");
@@ -265,7 +259,6 @@ async fn pgbackrest_follows_a_major_upgrade_from_14() {
 /// The latest backup is newer than the target of the restore.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn barman_makes_a_standby_and_restores_a_point_in_time() {
-    const SECTION: &str = "Back up with Barman";
     let mut options = options(Store::Etcd { members: 1 });
     options.nodes = 2;
     let mut cluster = Cluster::prepare(options).await;
@@ -280,8 +273,7 @@ async fn barman_makes_a_standby_and_restores_a_point_in_time() {
     let user = run(&cluster, &words("id -un"), "").await;
     let ports = format!("port={},{}", cluster.nodes[0].pg_port, cluster.nodes[1].pg_port);
     let server = example(
-        SECTION,
-        "ini",
+        "barman.conf",
         &[
             ("host=10.0.0.1,10.0.0.2", "host=127.0.0.1,127.0.0.1".into()),
             ("port=5432,5432", ports),
@@ -301,7 +293,7 @@ async fn barman_makes_a_standby_and_restores_a_point_in_time() {
     std::fs::write(format!("{home}/.barman.conf"), global + &server).expect("the configuration");
     let path = programs.display();
     let ssh = ("ssh barman@", format!("env PATH={path}:/usr/bin:/bin ssh barman@"));
-    let script = example(SECTION, "bash", std::slice::from_ref(&ssh));
+    let script = example("barman-restore", std::slice::from_ref(&ssh));
     write_program(&programs.join("barman-restore"), &script);
     let here = |cluster: &Cluster, i: usize| {
         [
@@ -312,7 +304,7 @@ async fn barman_makes_a_standby_and_restores_a_point_in_time() {
         ]
     };
     for i in 0..2 {
-        add_to_file(&cluster, i, &example(SECTION, "yaml", &here(&cluster, i)));
+        add_to_file(&cluster, i, &example("barman.yml", &here(&cluster, i)));
     }
     // The section comes when Barman is ready, so that no backup fails.
     let mut section = Value::Null;

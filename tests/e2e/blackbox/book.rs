@@ -81,7 +81,19 @@ impl Runbook {
         Self::parse(&std::fs::read_to_string(file).expect(page))
     }
 
-    fn parse(text: &str) -> Self {
+    /// Opens a page whose commands are divided among several tests. `each_command_has_a_test` looks for forgotten ones.
+    pub(super) fn shared(page: &str) -> Self {
+        let mut page = Self::open(page);
+        page.unused.clear();
+        page
+    }
+
+    /// Returns the headings that have commands, and gives up the duty to run them.
+    pub(super) fn into_headings(mut self) -> BTreeSet<String> {
+        std::mem::take(&mut self.unused)
+    }
+
+    pub(super) fn parse(text: &str) -> Self {
         let (mut sections, mut examples) = (BTreeMap::<_, Vec<Block>>::new(), BTreeMap::new());
         let text = text.replace("\\\n", "");
         let (mut lines, mut heading, mut follows_commands) = (text.lines(), String::new(), false);

@@ -74,8 +74,8 @@ async fn a_lost_cluster_is_rebuilt() {
     machines.destroy(1);
 
     (4..=6).for_each(|n| machines.boot(n));
-    let mut page = Runbook::open("runbooks/lost-cluster.md");
-    let [restore] = steps(&mut page, "1. Restore the first member");
+    let mut page = Runbook::shared("backups.md");
+    let [restore, join, check] = steps(&mut page, "Rebuild a lost cluster");
     machines.run(4, "cp /mnt/secret .").await;
     let said = machines.type_block(4, &restore.with("hathi init", &format!("env {INIT}"))).await;
     let warnings = Vec::from_iter(said.lines().filter(|line| line.starts_with("warning: ")));
@@ -86,13 +86,12 @@ async fn a_lost_cluster_is_rebuilt() {
     machines.has(4, COUNT, "2").await;
     machines.shows(4, "hathi ctl show-config", "work_mem: 7MB").await;
     machines.has(4, "SHOW max_connections", "120").await;
-    let [join] = steps(&mut page, "2. Add the other members");
     for n in [5, 6] {
         machines.type_block(n, &join.with("10.0.0.5", &format!("10.0.0.{n}"))).await;
     }
     machines.has(5, COUNT, "2").await;
     machines.run(5, "grep 'created using repository' /mnt/db5.log").await;
-    machines.follow(&mut page, "3. Check the result", &[4]).await;
+    machines.type_block(4, &check).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -101,7 +100,7 @@ async fn backups_a_restore_and_a_copy() {
     machines
         .refuses(2, "hathi ctl backup --repository /tmp --force", "mount the same storage")
         .await;
-    let mut page = Runbook::open("backups.md");
+    let mut page = Runbook::shared("backups.md");
     for heading in ["Turn backups on", "Verify a backup", "See what can be restored"] {
         machines.follow(&mut page, heading, &[2]).await;
     }
@@ -109,18 +108,20 @@ async fn backups_a_restore_and_a_copy() {
     let moment = machines.moment(1).await;
     machines.sql(1, "DROP TABLE orders").await;
     let dropped = machines.moment(1).await;
-    let mut page = Runbook::open("restore.md");
-    let [restore] = steps(&mut page, "1. Run the restore");
+    let [restore, check, list, delete] = steps(&mut page, "Restore the cluster");
     machines.type_block(2, &restore.with("2026-08-01T12:00:00+00:00", &moment)).await;
     machines.shows(2, "hathi ctl backup --list | grep 'restore or upgrade'", "succeeded").await;
-    machines.follow(&mut page, "2. Check the result", &[2]).await;
+    machines.type_block(2, &check).await;
+    machines.has(2, COUNT, "1").await;
     // That time is on the timeline that the restore has ended.
     assert_eq!(machines.ask_copy(3, &dropped, "SELECT to_regclass('orders') IS NULL").await, "t");
-    machines.follow(&mut page, "3. Take a new backup", &[1]).await;
-    machines.follow(&mut page, "4. Delete the old data", &ALL).await;
+    machines.type_block(1, &list).await;
+    for n in ALL {
+        machines.type_block(n, &delete).await;
+    }
 
     let starts = machines.server_starts().await;
-    machines.follow(&mut Runbook::open("rebuild-replica.md"), "Copy the data again", &[1]).await;
+    machines.follow(&mut Runbook::shared("members.md"), "Rebuild a standby", &[1]).await;
     machines.has(3, "TABLE orders", "7").await;
     assert_ne!(machines.server_starts().await[2], starts[2]);
 
@@ -350,8 +351,7 @@ async fn machines_with_s3(newest: bool) -> Machines {
          {cache}/minio/bin/minio server -S /mnt/tls /mnt/s3 &>/mnt/db6.log &"
     );
     machines.run(6, &server).await;
-    // Another test types the commands of the page.
-    let page = std::mem::ManuallyDrop::new(Runbook::open("backups.md"));
+    let page = Runbook::shared("backups.md");
     for n in 1..=4 {
         machines.run(n, "echo 10.0.0.6 s3.test >>/etc/hosts; mkdir ~postgres/.aws").await;
         for (file, heading, key) in [

@@ -38,8 +38,8 @@ async fn one_option_gives_one_address() {
     machines.sql(1, "CREATE DATABASE archive").await;
     machines.sql(1, "ALTER DATABASE archive SET default_transaction_read_only = on").await;
 
-    let mut page = Runbook::open("balancers.md");
-    let [on_member, on_application, dsn] = steps(&mut page, "Set it up");
+    let mut page = Runbook::shared("clients.md");
+    let [on_member, on_application, dsn] = steps(&mut page, "HAProxy or PgBouncer");
     machines.type_block(2, &on_member.with("apt install", "hash")).await;
     machines.type_block(4, &on_application.with("apt install", "hash")).await;
     machines.type_block(1, &dsn).await;

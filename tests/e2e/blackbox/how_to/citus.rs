@@ -172,7 +172,7 @@ async fn a_formation_is_made_and_restored() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_formation_grows_on_real_citus() {
     for programs in real_programs() {
-        let (mut page, machines) = (Runbook::open("citus.md"), Machines::for_citus(7).await);
+        let (mut page, machines) = (Runbook::shared("citus.md"), Machines::for_citus(7).await);
         let [init] = steps(&mut page, "1. Create the coordinator");
         let said = machines.type_block(1, &init.with(PROGRAMS, &programs)).await;
         machines
@@ -250,12 +250,12 @@ async fn a_formation_grows_on_real_citus() {
 #[tokio::test(flavor = "multi_thread")]
 async fn transfers_are_restored_whole_on_real_citus() {
     for programs in real_programs() {
-        let (mut page, mut machines) =
-            (Runbook::open("citus-backups.md"), Machines::for_citus(4).await);
+        let (mut page, mut machines) = (Runbook::shared("citus.md"), Machines::for_citus(4).await);
         machines.use_newest_pgbackrest(4).await;
         machines.make_formation(&programs, &[1, 2, 2], "").await;
         machines.run(1, &psql(ACCOUNTS)).await;
-        machines.follow(&mut page, "Turn backups on", &[2]).await;
+        let [turn_on, restore_all] = steps(&mut page, "Back up and restore");
+        machines.type_block(2, &turn_on).await;
         machines.run(1, "hathi ctl backup --verify --group 0").await;
         machines
             .citus_has(2, "SELECT count(*) FROM pg_extension WHERE extname = 'amcheck'", "0")
@@ -279,8 +279,7 @@ async fn transfers_are_restored_whole_on_real_citus() {
             .await;
         machines.citus_has(1, "SELECT count(*) FROM accounts", "200").await;
         machines.run(1, &format!("chmod 750 {backups}/bundle")).await;
-        let [restore] = steps(&mut page, "Restore the formation");
-        machines.type_block(3, &restore.with("2027-01-02T19:05:30+00:00", &time)).await;
+        machines.type_block(3, &restore_all.with("2027-01-02T19:05:30+00:00", &time)).await;
         machines.next_restore_point().await;
         machines.stop_transfers().await;
         machines.has_whole_transfers(1).await;
@@ -310,7 +309,7 @@ async fn transfers_are_restored_whole_on_real_citus() {
 async fn an_upgrade_and_a_take_over_on_real_citus() {
     let next = std::env::var("HATHI_CITUS_NEXT_BIN").unwrap_or(real_programs().join(":"));
     for (at, old) in real_programs().iter().enumerate() {
-        let mut page = Runbook::open("citus-by-hand.md");
+        let mut page = Runbook::shared("citus.md");
         take_over(&mut page, old).await;
         upgrade(&mut page, old, next.split(':').nth(at).unwrap()).await;
     }
@@ -322,10 +321,8 @@ async fn upgrade(page: &mut Runbook, old: &str, new: &str) {
     machines.run(1, &psql(ACCOUNTS)).await;
     machines.run(1, "hathi ctl edit-config --force --group 1 -p work_mem=7MB").await;
     machines.has(2, "SHOW work_mem", "7MB").await;
-    machines.refuses(1, "hathi ctl upgrade --to 19", "citus-by-hand.md").await;
-    let ([prepare, stop], [data]) =
-        (steps(page, "1. Stop all groups"), steps(page, "2. Upgrade the data"));
-    let [remove, start] = steps(page, "3. Start the new version");
+    machines.refuses(1, "hathi ctl upgrade --to 19", "docs/citus.md").await;
+    let [prepare, stop, data, remove, start] = steps(page, "Upgrade to a major version");
     for (block, nodes, then) in [
         (&prepare, &[1, 2][..], "true"),
         (&stop, &[1, 2, 3], "true"),
@@ -382,7 +379,7 @@ async fn take_over(page: &mut Runbook, programs: &str) {
         )
         .await;
     machines.run(1, &psql(ACCOUNTS)).await;
-    machines.refuses(1, "hathi init --yes --take-over", "citus-by-hand.md").await;
+    machines.refuses(1, "hathi init --yes --take-over", "docs/citus.md").await;
     let [generate, start] = steps(page, "Take over running servers");
     for n in [2, 1] {
         let postmaster = machines.run(n, "head -1 ~postgres/data/postmaster.pid").await;

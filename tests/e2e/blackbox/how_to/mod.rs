@@ -49,35 +49,31 @@ async fn start_etcd_on(machines: &mut Machines, n: usize) -> String {
     hosts.map(|host| format!("{host}:2379")).join(",")
 }
 
+/// The pages that one test opens whole are not listed, because that test fails if it leaves a section out.
 #[test]
-fn each_page_has_a_test() {
-    let contents = std::fs::read_to_string(crate::checkout().join("docs/SUMMARY.md")).unwrap();
-    // scripts.rs has packages, containers and Kubernetes, and consumers.rs and backup_tools.rs run the examples of their pages.
-    // tests/scripts/ansible-smoke performs the tasks of the last one.
+fn each_command_has_a_test() {
     let elsewhere = [
-        "install.md",
-        "containers.md",
-        "kubernetes.md",
-        "consumers.md",
-        "backup-commands.md",
-        "ansible.md",
+        // tests/scripts/repository-smoke
+        "Debian and Ubuntu",
+        "Red Hat Enterprise Linux, AlmaLinux and Rocky Linux",
+        // tests/scripts/release-smoke, package-smoke and ansible-smoke, and docker/smoke
+        "Other systems",
+        "Create a cluster",
+        "Ansible",
+        "Containers",
     ];
     let tests = [
-        include_str!("mod.rs"),
-        include_str!("set_up.rs"),
-        include_str!("balancer.rs"),
-        include_str!("everyday.rs"),
-        include_str!("backups.rs"),
-        include_str!("citus.rs"),
-        include_str!("table.rs"),
-    ]
-    .concat();
-    for title in ["Tutorial", "How to set up a cluster", "How to run a cluster"] {
-        let parts = String::from_iter(contents.split("\n# ").filter(|it| it.starts_with(title)));
-        assert!(!parts.is_empty(), "{title}");
-        for page in parts.split("](").skip(1).flat_map(|link| link.split(')').next()) {
-            let is_opened = tests.contains(&format!("open(\"{page}\")"));
-            assert!(is_opened != elsewhere.contains(&page), "no test opens {page}");
+        ("install.md", include_str!("set_up.rs").to_owned()),
+        ("clients.md", [include_str!("set_up.rs"), include_str!("balancer.rs")].concat()),
+        ("members.md", [include_str!("mod.rs"), include_str!("backups.rs")].concat()),
+        ("backups.md", [include_str!("backups.rs"), include_str!("table.rs")].concat()),
+        ("upgrades.md", include_str!("mod.rs").to_owned()),
+        ("citus.md", include_str!("citus.rs").to_owned()),
+    ];
+    for (page, source) in tests {
+        for heading in Runbook::open(page).into_headings() {
+            let is_run = source.contains(&format!("{heading:?}"));
+            assert!(is_run || elsewhere.contains(&heading.as_str()), "{page}: {heading}");
         }
     }
 }
@@ -90,33 +86,36 @@ async fn passwords_and_nodes() {
     change_passwords(&machines).await;
     assert_eq!(machines.server_starts().await, starts);
 
-    let mut page = Runbook::open("nodes.md");
-    machines.follow(&mut page, "Before you begin", &[1]).await;
+    let mut page = Runbook::shared("members.md");
+    machines.follow(&mut page, "See the voters", &[1]).await;
     (4..=6).for_each(|n| machines.boot(n));
     let [secret, join, check] = steps(&mut page, "Add a member");
     machines.write(1, "/mnt/secret", &machines.type_block(2, &secret).await).await;
     machines.type_block(4, &join).await;
     machines.has(4, "TABLE orders", "7").await;
+    machines.shows(1, "hathi ctl list | grep -c 'Quorum Standby *| streaming'", "3").await;
     machines.type_block(1, &check).await;
     machines.run(1, "grep 'store: refused 10.0.0.4' /mnt/db?.log # exit status 1").await;
 
-    for (n, block) in [1, 4, 1].into_iter().zip(steps::<3>(&mut page, "Remove a member")) {
+    for (n, block) in [1, 4].into_iter().zip(steps::<2>(&mut page, "Remove a member")) {
         machines.type_block(n, &block).await;
     }
+    machines.shows(1, "hathi ctl health", "survives 1 failure: db1 leads, 2 standbys").await;
     machines.shows(1, "hathi ctl dcs status", "3 of 3 voters").await;
 
     machines.destroy(3);
-    for (n, block) in [1, 1, 6, 1].into_iter().zip(steps::<4>(&mut page, "Replace a member")) {
+    machines.shows(1, "hathi ctl dcs status # exit status 1", "gone since").await;
+    for (n, block) in [1, 6, 1].into_iter().zip(steps::<3>(&mut page, "Replace a member")) {
         machines.type_block(n, &block).await;
     }
     machines.has(6, "TABLE orders", "7").await;
 
-    let [stop, change, check] = steps(&mut page, "Change the address of a member");
+    let [stop, change] = steps(&mut page, "Change the address of a member");
     machines.type_block(2, &stop).await;
     machines.run(2, "ip address flush dev eth0; ip address add 10.0.0.12/24 dev eth0").await;
     machines.type_block(2, &change).await;
     machines.shows(1, "hathi ctl dcs status", "10.0.0.12:2222").await;
-    machines.type_block(2, &check).await;
+    machines.shows(2, "hathi ctl dcs status", "3 of 3 voters").await;
     machines
         .has(
             1,
@@ -130,7 +129,8 @@ async fn passwords_and_nodes() {
     machines.write(1, "/mnt/secret", token.lines().last().unwrap()).await;
     machines.follow(&mut page, "Add a witness", &[5]).await;
     machines.shows(1, "hathi ctl dcs status", "4 of 4 voters").await;
-    machines.follow(&mut page, "Withdraw the tokens", &[1]).await;
+    let said = machines.run(1, "hathi ctl dcs token --revoke").await;
+    assert!(said.contains("is withdrawn") && said.contains("No token is valid"), "{said}");
     // The witness's file belongs to root, and only that machine's unit can read it.
     machines.run(2, "hathi ctl change-passwords --force").await;
     machines.run(5, "hathi witness --check /etc/hathi/main.yml").await;
@@ -176,7 +176,7 @@ async fn a_machine_gets_another_address() {
 }
 
 async fn change_passwords(machines: &Machines) {
-    let mut page = Runbook::open("change-passwords.md");
+    let mut page = Runbook::part("security.md", "Change the passwords");
     machines.follow(&mut page, "Change all passwords", &[2]).await;
     machines.follow(&mut page, "Replace the secret", &[3]).await;
     machines.edit_and_follow(&mut page, "Change the PostgreSQL passwords", &ALL).await;
@@ -220,43 +220,42 @@ async fn tls_failover_and_the_store() {
     let starts = machines.server_starts().await;
     turn_tls_on(&machines).await;
 
-    let mut page = Runbook::open("short-lease.md");
-    machines.follow(&mut page, "Change the lease", &[1]).await;
-    let mut page = Runbook::open("fast-failover.md");
+    let mut page = Runbook::part("failover.md", "Shorten the lease");
+    machines.follow(&mut page, "Shorten the lease", &[1]).await;
+    let mut page = Runbook::part("failover.md", "Turn on fast failover");
     machines.follow(&mut page, "Turn on fast failover", &[1]).await;
-    let mut page = Runbook::open("upgrade-hathi.md");
-    machines.follow(&mut page, "Upgrade one member at a time", &ALL).await;
+    let mut page = Runbook::open("versions.md");
+    machines.follow(&mut page, "Upgrade hathi", &ALL).await;
 
-    let mut page = Runbook::open("embedded-store.md");
-    let [save, restore, check] = steps(&mut page, "Save and restore");
+    let mut page = Runbook::open("stores.md");
+    let [save, restore] = steps(&mut page, "Save and restore");
     machines.type_block(1, &save).await;
     machines.run(1, "hathi ctl edit-config --force -p work_mem=7MB").await;
     machines.has(1, "SHOW work_mem", "7MB").await;
-    machines.type_block(1, &restore).await;
-    machines.type_block(1, &check).await;
+    let said = machines.type_block(1, &restore).await;
+    assert!(said.contains("work_mem: 7MB") && said.contains("Restored"), "{said}");
+    machines.shows(1, "hathi ctl show-config | (! grep work_mem)", "").await;
     machines.has(1, "SHOW work_mem", "4MB").await;
 
     start_etcd(&mut machines).await;
-    let mut page = Runbook::open("change-store.md");
-    let [begin] = steps(&mut page, "1. Start the move");
+    let [begin, replace, check] = steps(&mut page, "Change the store");
     let second_terminal = async {
         machines
             .shows(1, "tr -d ' ' </var/lib/postgresql/hathi-main.move", "\"is_copied\":true")
             .await;
         for n in ALL {
             machines.edit(n, "raft: null").await;
-            machines
-                .edit_and_follow(&mut page, "2. Switch each member to the new store", &[n])
-                .await;
+            machines.edit(n, page.example("Change the store", "yaml")).await;
+            machines.type_block(n, &replace).await;
         }
     };
     tokio::join!(machines.type_block(1, &begin), second_terminal);
-    machines.follow(&mut page, "3. Check the result", &[2]).await;
+    machines.type_block(2, &check).await;
     assert_eq!(machines.server_starts().await, starts);
 }
 
 async fn turn_tls_on(machines: &Machines) {
-    let mut page = Runbook::open("turn-tls-on.md");
+    let mut page = Runbook::part("security.md", "Turn on TLS");
     for heading in ["1. Create the certificates", "2. Turn on TLS in the servers"] {
         machines.edit_and_follow(&mut page, heading, &ALL).await;
     }
@@ -284,12 +283,13 @@ async fn turn_tls_on(machines: &Machines) {
     // The standbys have connected again, and their records tell that later.
     machines.shows(1, "hathi ctl health", "survives 1 failure").await;
     machines.follow(&mut page, "Check the result", &[1]).await;
+    machines.follow(&mut Runbook::part("security.md", "Certificates"), "Certificates", &[2]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn upgrades_and_sites() {
     let machines = Machines::with_cluster("").await;
-    let mut page = Runbook::open("upgrades.md");
+    let mut page = Runbook::shared("upgrades.md");
     let starts = machines.server_starts().await;
     machines.follow(&mut page, "Install a minor release", &[1]).await;
     assert!(machines.server_starts().await.iter().zip(&starts).all(|(new, old)| new != old));
@@ -300,7 +300,7 @@ async fn upgrades_and_sites() {
     machines.follow(&mut page, "Upgrade to a new major version", &[1]).await;
     have_version_17(&machines).await;
 
-    let mut page = Runbook::open("sites.md");
+    let mut page = Runbook::part("failover.md", "Run in several sites");
     let first = "1. Name the site of each member";
     for (n, site) in (1..).zip(["frankfurt", "dublin", "paris"]) {
         let keys = page.example(first, "yaml").replace("frankfurt", site);
@@ -329,28 +329,41 @@ async fn have_version_17(machines: &Machines) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_major_upgrade_by_hand() {
-    let mut page = Runbook::open("manual-upgrade.md");
     let machines = Machines::with_cluster("").await;
-    upgrade_by_hand(&machines, &mut page, "The embedded store", &ALL).await;
+    upgrade_by_hand(&machines, true).await;
     drop(machines);
 
     let mut machines = Machines::new();
     let hosts = start_etcd(&mut machines).await;
     machines.make_cluster(&format!("--store etcd3 --store-hosts {hosts}")).await;
-    upgrade_by_hand(&machines, &mut page, "An external store", &[1]).await;
+    upgrade_by_hand(&machines, false).await;
 }
 
-async fn upgrade_by_hand(machines: &Machines, page: &mut Runbook, store: &str, on: &[usize]) {
+async fn upgrade_by_hand(machines: &Machines, is_embedded: bool) {
+    let mut page = Runbook::shared("upgrades.md");
+    let [pause, stop, upgrade, embedded, external, start, finish] =
+        steps(&mut page, "Upgrade by hand");
     machines.run(1, "hathi ctl edit-config --force -p work_mem=7MB").await;
     machines.has(1, "SHOW work_mem", "7MB").await;
-    machines.follow(page, "1. Stop the primary", &[1]).await;
+    machines.type_block(1, &pause).await;
     machines.shows(1, "hathi ctl list | (! grep Leader)", "").await;
-    machines.follow(page, "2. Stop the agents and the standbys", &ALL).await;
-    machines.follow(page, "3. Upgrade the data", &[1]).await;
-    machines.follow(page, store, on).await;
+    for n in ALL {
+        machines.type_block(n, &stop).await;
+    }
+    machines.type_block(1, &upgrade).await;
+    if is_embedded {
+        for n in ALL {
+            machines.type_block(n, &embedded).await;
+        }
+    } else {
+        machines.type_block(1, &external).await;
+    }
     // The nodes without data start first, which is the dangerous order.
-    machines.edit_and_follow(page, "5. Start the new version", &ALL).await;
-    machines.follow(page, "6. Collect statistics, and check the result", &[1]).await;
+    for n in ALL {
+        machines.edit(n, page.example("Upgrade by hand", "yaml")).await;
+        machines.type_block(n, &start).await;
+    }
+    machines.type_block(1, &finish).await;
     have_version_17(machines).await;
     machines.has(2, "SHOW work_mem", "7MB").await;
 }

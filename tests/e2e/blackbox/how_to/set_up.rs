@@ -1,4 +1,4 @@
-//! The tutorial, and the pages under "How to set up a cluster".
+//! The tutorial, and the pages that set up a cluster and its clients.
 
 use super::machines::Machines;
 use super::{ALL, Runbook, start_etcd, steps};
@@ -70,9 +70,8 @@ pub(super) async fn cluster_with_balancers() -> Machines {
     let api = password(&machines, "/restapi/authentication/password").await;
     machines.run(1, "cp /etc/hathi/main.ca.crt /mnt/").await;
 
-    let mut page = Runbook::open("router.md");
-    let file =
-        page.example("Configure the router", "yaml").replace("PASSWORD", &format!("'{api}'"));
+    let mut page = Runbook::shared("clients.md");
+    let file = page.example("Your own balancer", "yaml").replace("PASSWORD", &format!("'{api}'"));
     for (n, balancer) in [(4, "haproxy: {}"), (5, "pgbouncer: {}")] {
         machines.boot(n);
         machines.write(n, "/etc/hathi/route.yml", &file.replace("haproxy: {}", balancer)).await;
@@ -83,7 +82,7 @@ pub(super) async fn cluster_with_balancers() -> Machines {
     }
     machines.run(4, "echo 127.0.0.1 db.example.org >>/etc/hosts").await;
     machines.run(4, "for n in 1 2 3; do echo 10.0.0.$n db$n; done >>/etc/hosts").await;
-    machines.follow(&mut page, "Add the balancer's name to the certificates", &ALL).await;
+    machines.follow(&mut page, "Your own balancer", &ALL).await;
     for n in ALL {
         let server = format!("host=db.example.org hostaddr=10.0.0.{n} user=postgres");
         let log_in = format!("psql '{server} sslmode=verify-full sslrootcert=main.ca.crt' -c ''");
@@ -95,8 +94,7 @@ pub(super) async fn cluster_with_balancers() -> Machines {
     machines
         .write(5, "/etc/pgbouncer/userlist.txt", &format!("\"postgres\" \"{superuser}\"\n"))
         .await;
-    for (n, block) in [5, 5, 5, 5, 1, 5].into_iter().zip(steps::<6>(&mut page, "Set up PgBouncer"))
-    {
+    for (n, block) in [5, 1, 5].into_iter().zip(steps::<3>(&mut page, "Set up PgBouncer")) {
         machines.type_block(n, &block.with("apt install", "hash")).await;
     }
     machines
@@ -112,7 +110,7 @@ async fn balancers_clients_and_monitoring() {
         machines.shows(n, &ask, "10.0.0.3").await;
     }
 
-    machines.follow(&mut Runbook::open("clients.md"), "Write the connection string", &[4]).await;
+    machines.follow(&mut Runbook::shared("clients.md"), "Write the connection string", &[4]).await;
 
     let mut page = Runbook::open("monitoring.md");
     machines.follow(&mut page, "Check the cluster from a script", &[1]).await;
@@ -125,8 +123,8 @@ async fn balancers_clients_and_monitoring() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_floating_address() {
-    let mut page = Runbook::open("floating-address.md");
-    let [init, list] = steps(&mut page, "Set it up");
+    let mut page = Runbook::shared("clients.md");
+    let [init, list] = steps(&mut page, "A floating address");
     let options = init.commands[0].strip_prefix("hathi init ").unwrap();
     let machines = Machines::with_cluster(options).await;
     machines.type_block(2, &list).await;
@@ -137,12 +135,14 @@ async fn a_floating_address() {
     let ask = format!("PGPASSWORD={superuser} {psql} -XAtc 'SELECT inet_server_addr()'");
     machines.shows(2, &ask, "10.0.0.9").await;
 
-    machines.follow(&mut page, "Remove the address", &ALL).await;
+    let [set, remove] = steps(&mut page, "Add or remove the address");
+    for n in ALL {
+        machines.type_block(n, &remove).await;
+    }
     machines.run(1, "test ! -e /etc/hathi/main.route.yml").await;
     machines.shows(1, "hathi ctl list | (! grep Floating)", "").await;
 
     // db1 has the first address until its lifetime ends, and would answer the probe.
-    let [set] = steps(&mut page, "An existing cluster");
     for n in ALL {
         let said = machines.type_block(n, &set.with("10.0.0.9", "10.0.0.8")).await;
         assert!(!said.contains("10.0.0.9"), "the certificate keeps the former address: {said}");
@@ -197,7 +197,7 @@ async fn start_patroni(machines: &mut Machines, store: impl Fn(usize) -> serde_j
 async fn from_patroni() {
     let replace = "systemctl disable --now patroni && ln -s /etc/patroni/config.yml /etc/hathi/main.yml && \
                    systemctl enable --now";
-    let mut page = Runbook::open("from-patroni.md");
+    let mut page = Runbook::open("patroni.md");
     // tests/scripts/patroni-smoke runs these with a real systemd.
     page.blocks("Try hathi on one standby");
     page.blocks("Move one member at a time");
@@ -306,12 +306,12 @@ async fn enter_at_each_question() {
 #[tokio::test(flavor = "multi_thread")]
 async fn two_clusters_on_three_machines() {
     let mut machines = Machines::new();
-    let mut page = Runbook::open("many-clusters.md");
+    let mut page = Runbook::shared("install.md");
     for n in ALL {
         machines.boot(n);
         machines.run(n, "touch /mnt/secret; printf 'dummy%.0s' {1..7} >/run/hathi-secret").await;
     }
-    let [shop] = steps(&mut page, "One command for all machines");
+    let [shop] = steps(&mut page, "Set up machines from a script");
     let [billing] = steps(&mut page, "Several clusters on one machine");
     let unnamed = shop.commands[0].replace("--cluster shop", "");
     for (name, block) in [("shop", shop), ("billing", billing.with("hathi init", &unnamed))] {
@@ -330,7 +330,7 @@ async fn two_clusters_on_three_machines() {
     assert!(said.contains("has the clusters billing, shop"), "{said}");
 
     machines.run(1, "hathi ctl pause shop --wait").await;
-    // removal.rs runs the second form, on each store.
-    let [of_machine, _] = steps(&mut page, "See all clusters");
+    // removal.rs runs the form with a store's URL, on each store.
+    let [of_machine] = steps(&mut page, "See all clusters");
     machines.type_block(2, &of_machine.with("clusters", "clusters # exit status 1")).await;
 }

@@ -35,12 +35,12 @@ async fn a_dropped_table_comes_back() {
     in_shop("INSERT INTO orders VALUES (4); DROP TABLE orders").await;
     machines.archive_row(1).await;
 
-    let mut page = Runbook::open("restore-table.md");
-    let [dump] = steps(&mut page, "1. Dump the table");
+    let mut page = Runbook::shared("backups.md");
+    let [dump, load] = steps(&mut page, "Get one table back");
     let said = machines.type_block(1, &dump.with("2026-08-01T12:00:00+00:00", &moment)).await;
     assert!(said.contains("The last commit that was replayed is of"), "{said}");
     machines.run(1, IS_CLEAN).await;
-    machines.follow(&mut page, "2. Load it", &[1]).await;
+    machines.type_block(1, &load).await;
     assert_eq!(in_shop("TABLE orders").await, "1\n2\n");
 }
 
