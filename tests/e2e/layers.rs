@@ -8,7 +8,7 @@ use std::path::Path;
 use std::process::Command;
 
 /// The number of functions of the product with more than 70 lines. It may only fall.
-const LONG_FUNCTIONS: usize = 55;
+const LONG_FUNCTIONS: usize = 54;
 /// The files and folders in `src` and `backends` that hold only tests.
 const TEST_MODULES: [&str; 7] = [
     "tests",
