@@ -33,7 +33,7 @@ use std::sync::Arc;
 
 /// Everything that the REST API may answer. Times are on the clock of [`hathi_dcs::boottime`]
 /// unless the field documents another one.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct Snapshot {
     /// The settings in force.
     pub settings: Arc<HaSettings>,
@@ -130,43 +130,9 @@ impl Snapshot {
         Self {
             settings: Arc::new(HaSettings::new(me, scope.into())),
             status: Arc::new(LoopStatus::initial(postgres.clone(), boottime())),
-            view: None,
-            view_read_began_at: Millis(0),
-            failsafe: None,
-            known_members: Arc::default(),
-            citus_group: None,
-            citus_api_urls: Arc::default(),
             longest_ttl: Timing::PATRONIS_SHORTEST_TTL,
-            dcs_last_seen: 0,
             postgres,
-            observed_at: Millis(0),
-            last_answer: None,
-            leader_until: None,
-            stopping_at: None,
-            promise_guard: Arc::default(),
-            heartbeats: Arc::default(),
-            check_results: Arc::default(),
-            keyring: Arc::default(),
-            is_isolated: false,
-            namesake_notice: Arc::default(),
-            awaited_passwords: Vec::new(),
-            refused_settings: Vec::new(),
-            problems: Vec::new(),
-            kept_data: Vec::new(),
-            certificate_expiries: Vec::new(),
-            backup: BackupStatus::default(),
-            archive: ArchiveStatus::default(),
-            counter_ages: None,
-            connection_use: None,
-            config_hash: 0,
-            last_view: None,
-            handover: None,
-            completed_handover: None,
-            pausing_routers: Arc::default(),
-            client_connections: Arc::default(),
-            decision_log: Arc::default(),
-            requests: Arc::default(),
-            agent_metrics: Arc::default(),
+            ..Self::default()
         }
     }
 

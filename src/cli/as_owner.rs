@@ -13,18 +13,19 @@ use rustix::process::{DumpableBehavior, set_dumpable_behavior};
 use std::path::{Path, PathBuf};
 
 /// What a command does with its configuration.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Purpose {
     /// It is a service, or a part of one. It writes files, and reads the configuration again later.
     Serve,
     /// It runs PostgreSQL's programs.
     Check,
     /// It sends requests at most.
+    #[default]
     Ask,
 }
 
 /// The files of one command.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct CommandFiles {
     purpose: Purpose,
     /// A file or a directory. `None`: the environment alone.
@@ -41,15 +42,7 @@ pub struct CommandFiles {
 
 impl CommandFiles {
     fn new(purpose: Purpose, configuration: Option<&Path>) -> Self {
-        let configuration = configuration.map(Path::to_owned);
-        Self {
-            purpose,
-            configuration,
-            second_configuration: None,
-            others: Vec::new(),
-            inputs: Vec::new(),
-            may_be_draft: false,
-        }
+        Self { purpose, configuration: configuration.map(Path::to_owned), ..Self::default() }
     }
 
     /// Lists the files of a command, or without one of the agent with the file `of_agent`. `None`: the command has no

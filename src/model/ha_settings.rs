@@ -9,7 +9,7 @@ use std::net::IpAddr;
 use std::ops::{Deref, DerefMut};
 
 /// The settings in force during one cycle.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct HaSettings {
     pub me: MemberName,
     /// Tells this agent from another one of that name; `None`: only its addresses do.
@@ -71,38 +71,7 @@ pub struct HaSettings {
 impl HaSettings {
     /// Returns the settings of a member whose configuration is not known yet: the defaults, and no addresses.
     pub fn new(me: MemberName, scope: String) -> Self {
-        Self {
-            me,
-            agent: None,
-            former_agents: Vec::new(),
-            member_records_stay: false,
-            scope,
-            is_citus_group: false,
-            site: None,
-            floating_address: None,
-            timing: Timing::default(),
-            cluster: ClusterSettings::default(),
-            config_source: ConfigSource::default(),
-            may_bootstrap: false,
-            copies_without_leader: false,
-            remove_data_directory_on_rewind_failure: false,
-            remove_data_directory_on_diverged_timelines: false,
-            may_copy_for_rewind: false,
-            tags: Map::new(),
-            nofailover: false,
-            failover_priority: 1,
-            replicatefrom: None,
-            nostream: false,
-            conn_url: String::new(),
-            api_url: String::new(),
-            proxy_url: None,
-            nosync: false,
-            sync_priority: 1,
-            standby_cluster: None,
-            short_ttl: false,
-            reinitialize_without_wal: false,
-            is_changing_passwords: false,
-        }
+        Self { me, scope, failover_priority: 1, sync_priority: 1, ..Self::default() }
     }
 }
 

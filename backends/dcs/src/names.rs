@@ -5,7 +5,7 @@ use std::fmt;
 use std::str::FromStr;
 
 /// The name of one member of the cluster, as in its YAML and in the last part of its key.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct MemberName(pub String);
 

@@ -36,7 +36,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 /// All settings of the one PostgreSQL that this agent manages.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct PostgresSettings {
     pub name: MemberName,
     pub scope: String,
@@ -167,28 +167,12 @@ impl PostgresSettings {
             config_dir: data_dir.clone(),
             pgpass: data_dir.with_extension("pgpass"),
             data_dir,
-            bin_dir: None,
             listen_addresses: "localhost".into(),
             port,
-            superuser: Login::default(),
-            replication: Login::default(),
-            rewind: None,
             default_locks: true,
-            standby_cluster: None,
-            role: None,
             config_base_name: "postgresql".into(),
             use_slots: true,
-            is_cascading: false,
-            watch_disk: false,
-            synchronous: false,
-            waits_after_promotion: false,
-            waits_after_start: false,
-            bootstrap: BootstrapSection::default(),
-            logical_slots: Vec::new(),
-            citus: None,
-            named_paths: Default::default(),
-            repository: None,
-            server_output: None,
+            ..Self::default()
         }
     }
 

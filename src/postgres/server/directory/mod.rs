@@ -38,7 +38,7 @@ pub const MAX_AGE_IN_CYCLE: Duration = Duration::from_secs(1);
 const CONTROL_FILE: &str = "global/pg_control";
 
 /// The last observation of the data directory.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct DataDirState {
     pub data_dir: DataDirContent,
     pub control: Option<ControlFile>,
@@ -72,24 +72,7 @@ pub struct DataDirState {
 impl DataDirState {
     /// Returns the state of a directory of which nothing else is known.
     pub fn of(data_dir: DataDirContent) -> Self {
-        Self {
-            data_dir,
-            control: None,
-            major: 0,
-            has_standby_signal: false,
-            is_standby_mode: false,
-            pending_step: None,
-            is_unused_copy: false,
-            has_backup_label: false,
-            postmaster: None,
-            listens: None,
-            passfile: None,
-            unfinished_rewind: None,
-            has_tablespaces: false,
-            operations: None,
-            notes: StorageStatus::default(),
-            read_at: None,
-        }
+        Self { data_dir, ..Self::default() }
     }
 }
 
