@@ -77,6 +77,18 @@ enum Attempt {
     NotNow(String),
 }
 
+impl Attempt {
+    /// The result of a call that makes only this attempt.
+    fn into_response(self, host: &str) -> Result<ConsulResponse, DcsError> {
+        match self {
+            Self::Answered(response) => Ok(response),
+            Self::Unknown(why) | Self::NotNow(why) => {
+                Err(DcsError::unreachable(format!("consul {host}"), 0, why))
+            }
+        }
+    }
+}
+
 pub(crate) struct Agents {
     config: ConsulSection,
     /// The agents of `config`, as `host:port`.
@@ -257,13 +269,8 @@ impl Agents {
         call: &ConsulRequest,
     ) -> Result<ConsulResponse, DcsError> {
         let (index, host) = self.host();
-        match self.attempt(host, limit, call).await? {
-            Attempt::Answered(response) => Ok(response),
-            Attempt::Unknown(why) | Attempt::NotNow(why) => {
-                self.next_host(index);
-                Err(DcsError::unreachable(format!("consul {host}"), 0, why))
-            }
-        }
+        let attempt = self.attempt(host, limit, call).await?;
+        attempt.into_response(host).inspect_err(|_| self.next_host(index))
     }
 
     /// Sends one request to the agent of this machine, for things that concern only this agent.
@@ -272,13 +279,8 @@ impl Agents {
         limit: Duration,
         call: &ConsulRequest,
     ) -> Result<ConsulResponse, DcsError> {
-        let host = self.hosts.first().map_or("127.0.0.1:8500", String::as_str);
-        match self.attempt(host, limit, call).await? {
-            Attempt::Answered(response) => Ok(response),
-            Attempt::Unknown(why) | Attempt::NotNow(why) => {
-                Err(DcsError::unreachable(format!("consul {host}"), 0, why))
-            }
-        }
+        let host = self.host_at(0);
+        self.attempt(host, limit, call).await?.into_response(host)
     }
 
     async fn attempt(
@@ -292,8 +294,7 @@ impl Agents {
             .method(call.method.clone())
             .uri(format!("{scheme}://{host}{}", call.path))
             .header(USER_AGENT, concat!("hathi/", env!("CARGO_PKG_VERSION")));
-        let not_retriable =
-            |why: String| DcsError::NotRetriable { store: format!("consul {host}"), why };
+        let not_retriable = |why: String| DcsError::not_retriable(format!("consul {host}"), why);
         if let Some(token) = &self.credentials.get().map_err(not_retriable)?.token {
             request = request.header("X-Consul-Token", token.clone());
         }

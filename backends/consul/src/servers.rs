@@ -36,10 +36,8 @@ async fn get<T: DeserializeOwned>(
     by: Deadline,
 ) -> Result<T, DcsError> {
     let body = agents.call(by, &ConsulRequest::get(path.clone())).await?.body;
-    serde_json::from_slice(&body).map_err(|why| DcsError::NotRetriable {
-        store: "consul".into(),
-        why: format!("{path}: {why}"),
-    })
+    serde_json::from_slice(&body)
+        .map_err(|why| DcsError::not_retriable("consul", format!("{path}: {why}")))
 }
 
 pub(crate) async fn list(agents: &Agents, by: Deadline) -> Result<Vec<ServerStatus>, DcsError> {

@@ -6,6 +6,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use hathi_dcs::{DcsError, Deadline};
 use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
 
 /// One condition or write of a transaction.
 #[derive(Clone, Debug, Serialize)]
@@ -106,12 +107,6 @@ struct TxnError {
     what: String,
 }
 
-#[derive(Serialize)]
-struct TxnRequest<'a> {
-    #[serde(rename = "KV")]
-    kv: &'a TxnOperation,
-}
-
 impl ConsulStore {
     /// Runs the operations as one transaction: all of them, or none.
     pub(crate) async fn txn(
@@ -119,8 +114,7 @@ impl ConsulStore {
         by: Deadline,
         ops: &[TxnOperation],
     ) -> Result<TxnResult, DcsError> {
-        let lines: Vec<TxnRequest<'_>> = ops.iter().map(|kv| TxnRequest { kv }).collect();
-        let body = serde_json::to_vec(&lines).map_err(|why| unexpected_answer(&why))?;
+        let body = Value::from_iter(ops.iter().map(|op| json!({"KV": op}))).to_string();
         let path = format!("/v1/txn?{}", self.agents.dc().trim_start_matches('&'));
         let response = self.agents.call(by, &ConsulRequest::put(path, body)).await?;
         let result = parse_result(&response)?;

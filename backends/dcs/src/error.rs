@@ -71,6 +71,11 @@ impl DcsError {
         Self::Unreachable { store: store.into(), tried_ms, why: why.to_string() }
     }
 
+    /// Creates [`DcsError::NotRetriable`].
+    pub fn not_retriable(store: impl Into<String>, why: impl ToString) -> Self {
+        Self::NotRetriable { store: store.into(), why: why.to_string() }
+    }
+
     /// Makes a [`DcsError::Conflict`] for this key.
     pub fn conflict(key: impl Into<String>) -> Self {
         Self::Conflict { key: key.into() }
@@ -79,7 +84,7 @@ impl DcsError {
     /// Makes the [`DcsError::NotRetriable`] of a DCS that has no Citus groups.
     pub(crate) fn groups_unsupported(store: &str) -> Self {
         let why = "Citus groups are read only from etcd, Consul, ZooKeeper, Redis or Kubernetes";
-        Self::NotRetriable { store: store.to_owned(), why: why.to_owned() }
+        Self::not_retriable(store, why)
     }
 
     /// True if the DCS itself reported that another member holds the leader lock. After every other error the

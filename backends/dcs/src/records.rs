@@ -58,6 +58,11 @@ pub enum Record<'a> {
     Events(&'a str),
 }
 
+/// Reads a number that may be written as a text, as the annotations of Kubernetes have it.
+fn number_or_zero(value: Option<&Value>) -> u64 {
+    value.and_then(|it| it.as_u64().or_else(|| it.as_str()?.parse().ok())).unwrap_or(0)
+}
+
 impl Record<'_> {
     /// The key, without the cluster's prefix. A member's key continues with its name.
     pub fn key(self) -> &'static str {

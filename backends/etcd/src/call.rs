@@ -87,23 +87,20 @@ impl Endpoints {
         loop {
             let Some((endpoint, count)) = self.current() else {
                 let Err(dns_error) = dns_result else {
-                    let why = "no endpoints are configured".into();
-                    let store = "etcd".into();
-                    return Err(CallError::Failed(DcsError::NotRetriable { store, why }));
+                    return Err(not_retriable("etcd", "no endpoints are configured"));
                 };
-                match backoff.next(by, None) {
-                    Some(wait) => tokio::time::sleep(wait).await,
-                    None => {
-                        let tried_ms = boottime().since(started_at);
-                        let error = DcsError::unreachable("etcd", tried_ms, dns_error);
-                        return Err(CallError::Failed(error));
-                    }
-                }
+                let Some(wait) = backoff.next(by, None) else {
+                    return Err(unreachable("etcd", started_at, &dns_error));
+                };
+                tokio::time::sleep(wait).await;
                 dns_result = self.resolve_servers_if_due(by).await;
                 continue;
             };
+            let given_up = |why: &str, dns_result: &Result<(), String>| {
+                unreachable(&endpoint.url, started_at, &with_dns_error(why, dns_result))
+            };
             if by.left().is_zero() {
-                return Err(unreachable(&endpoint, started_at, &with_dns_error(&why, &dns_result)));
+                return Err(given_up(&why, &dns_result));
             }
             let mut sent_on = None;
             let share = attempt_time(budget, count);
@@ -121,8 +118,7 @@ impl Endpoints {
                     ErrorKind::OtherEndpoint
                 }
                 Ok(Err(ConnectError::Config(text))) => {
-                    let store = endpoint.url.clone();
-                    return Err(CallError::Failed(DcsError::NotRetriable { store, why: text }));
+                    return Err(not_retriable(&endpoint.url, &text));
                 }
                 Ok(Err(ConnectError::Etcd(error))) => {
                     why = describe_error(&error);
@@ -184,28 +180,18 @@ impl Endpoints {
                     return Err(refused(&endpoint, why));
                 }
                 ErrorKind::LeaseGone => return Err(CallError::LeaseGone),
-                ErrorKind::Permanent => return Err(unreachable(&endpoint, started_at, &why)),
+                ErrorKind::Permanent => return Err(unreachable(&endpoint.url, started_at, &why)),
                 ErrorKind::NoSpace => {
                     let why = "it is over its quota and has the alarm NOSPACE: run etcdctl compact, defrag, and \
                                alarm disarm";
-                    let (store, why) = (endpoint.url.clone(), why.to_owned());
-                    return Err(CallError::Failed(DcsError::NotRetriable { store, why }));
+                    return Err(not_retriable(&endpoint.url, why));
                 }
-                ErrorKind::Wrong => {
-                    let store = endpoint.url.clone();
-                    return Err(CallError::Failed(DcsError::NotRetriable { store, why }));
-                }
+                ErrorKind::Wrong => return Err(not_retriable(&endpoint.url, &why)),
             }
-            match backoff.next(by, None) {
-                Some(wait) => tokio::time::sleep(wait).await,
-                None => {
-                    return Err(unreachable(
-                        &endpoint,
-                        started_at,
-                        &with_dns_error(&why, &dns_result),
-                    ));
-                }
-            }
+            let Some(wait) = backoff.next(by, None) else {
+                return Err(given_up(&why, &dns_result));
+            };
+            tokio::time::sleep(wait).await;
         }
     }
 
@@ -251,7 +237,7 @@ impl Endpoints {
                 outcome.map(|value| EtcdResponse { value, was_retried: number > 0 })
             }
             (None, Some(endpoint)) if by.left().is_zero() => {
-                Err(unreachable(endpoint, started_at, &why.into_inner()))
+                Err(unreachable(&endpoint.url, started_at, &why.into_inner()))
             }
             // `call` handles these errors: it sends the request again and meets them again.
             (None, _) => {
@@ -343,9 +329,12 @@ fn attempt_time(budget: Duration, endpoints: usize) -> Duration {
     (budget / attempts).max(Duration::from_secs(1))
 }
 
-fn unreachable(endpoint: &Endpoint, started_at: Millis, why: &str) -> CallError {
-    let tried_ms = boottime().since(started_at);
-    CallError::Failed(DcsError::unreachable(endpoint.url.clone(), tried_ms, why))
+fn unreachable(store: &str, started_at: Millis, why: &str) -> CallError {
+    CallError::Failed(DcsError::unreachable(store, boottime().since(started_at), why))
+}
+
+fn not_retriable(store: &str, why: &str) -> CallError {
+    CallError::Failed(DcsError::not_retriable(store, why))
 }
 
 fn refused(endpoint: &Endpoint, why: String) -> CallError {

@@ -130,6 +130,7 @@ fn io_error(why: std::io::Error) -> ConnectError {
     ConnectError::Etcd(etcd_client::Error::IoError(why))
 }
 
+#[derive(Default)]
 struct EndpointsState {
     list: Vec<Arc<Endpoint>>,
     current: usize,
@@ -191,16 +192,7 @@ impl Endpoints {
             spread,
             dns_lock: tokio::sync::Mutex::new(()),
             discover_every_ms,
-            state: Mutex::new(EndpointsState {
-                list,
-                current,
-                base,
-                failures_in_a_row: 0,
-                dns_error: None,
-                cluster: None,
-                discovered: None,
-                discovering: false,
-            }),
+            state: Mutex::new(EndpointsState { list, current, base, ..EndpointsState::default() }),
             server_switched: watch::Sender::new(0),
         })
     }

@@ -5,6 +5,7 @@
 
 use crate::call::{CallError, KeepAliveResponse};
 use crate::store::EtcdStore;
+use etcd_client::Client;
 use hathi_dcs::{DcsError, Deadline, boottime};
 
 impl EtcdStore {
@@ -48,13 +49,10 @@ impl EtcdStore {
             }
             let ttl = self.lease.timing().ttl;
             let sent_at = boottime();
-            let granted = self
-                .endpoints
-                .call(by, |client| async move {
-                    client.lease_client().grant(i64::from(ttl), None).await
-                })
-                .await;
-            let granted = granted.map_err(CallError::into_error)?.value;
+            let grant = |client: Client| async move {
+                client.lease_client().grant(i64::from(ttl), None).await
+            };
+            let granted = self.endpoints.call(by, grant).await?.value;
             let id = granted.id();
             if let Some(warning) = long_lease_warning(ttl, granted.ttl()) {
                 tracing::warn!("{warning}");

@@ -100,7 +100,7 @@ impl EtcdStore {
                     self.lease.forget(&lease);
                     lease = self.renew_or_grant_lease(by).await?;
                 }
-                Err(failure) => return Err(failure.into_error()),
+                Err(failure) => return Err(failure.into()),
             }
         }
         Err(DcsError::unreachable("etcd", 0, "the lease was lost twice"))
@@ -182,7 +182,7 @@ impl LeaderKey for EtcdStore {
     async fn rewrite(&self, by: Deadline) -> Result<(), DcsError> {
         let lease = self.renew_or_grant_lease(by).await?;
         let read = Txn::new().and_then([TxnOp::get(self.key(LEADER_KEY), None)]);
-        let response = self.hedged_txn(by, read).await.map_err(CallError::into_error)?;
+        let response = self.hedged_txn(by, read).await?;
         self.write_leader(key_read_by(&response.value), lease, by).await
     }
 
@@ -193,7 +193,7 @@ impl LeaderKey for EtcdStore {
             TxnOp::put(self.key("revoked_by"), self.me.as_str(), None),
             TxnOp::delete(self.key(LEADER_KEY), None),
         ]);
-        let response = self.hedged_txn(by, txn).await.map_err(CallError::into_error)?;
+        let response = self.hedged_txn(by, txn).await?;
         if !response.value.succeeded() {
             return Err(DcsError::conflict(LEADER_KEY));
         }
@@ -214,7 +214,7 @@ impl LeaderKey for EtcdStore {
             .when([self.is_owner_condition()])
             .and_then(steps)
             .or_else([TxnOp::get(self.key(LEADER_KEY), None)]);
-        let response = self.txn(by, txn).await.map_err(CallError::into_error)?;
+        let response = self.txn(by, txn).await?;
         if response.value.succeeded() {
             self.record_write(response.value.header());
             return Ok(());
@@ -259,14 +259,14 @@ mod tests {
         let lease = a.renew_or_grant_lease(soon()).await.expect("a lease");
         let late = a.check_binding_txn(lease);
         handle.release_leader(None, soon()).await.expect("mine");
-        let response = a.txn(soon(), late.clone()).await.map_err(CallError::into_error);
+        let response = a.txn(soon(), late.clone()).await;
         let response = response.expect("a healthy etcd").value;
         assert!(!response.succeeded() && key_read_by(&response).is_none(), "{response:?}");
         let view = a.read(soon()).await.expect("a healthy etcd");
         assert_eq!(view.leader_name(), None);
 
         other.acquire_leader(soon()).await.expect("a free lock");
-        let response = a.txn(soon(), late).await.map_err(CallError::into_error);
+        let response = a.txn(soon(), late).await;
         let response = response.expect("a healthy etcd").value;
         assert!(!response.succeeded() && key_read_by(&response).is_some(), "{response:?}");
         other.release_leader(None, soon()).await.expect("mine");
@@ -281,7 +281,7 @@ mod tests {
         let late = a.bind_if_unchanged(read_revision, lease);
         let later = member(&etcd, "a");
         later.renew_leader(soon()).await.expect("my name stands there");
-        let response = a.txn(soon(), late).await.map_err(CallError::into_error);
+        let response = a.txn(soon(), late).await;
         let response = response.expect("a healthy etcd").value;
         let current = key_read_by(&response).expect("the key is there");
         assert!(!response.succeeded() && current.lease() != lease, "{response:?}");

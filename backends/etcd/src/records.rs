@@ -30,8 +30,7 @@ impl EtcdStore {
                 let mut client = client.kv_client().max_decoding_message_size(ANSWER_LIMIT);
                 async move { client.get(prefix, Some(options)).await }
             })
-            .await
-            .map_err(CallError::into_error)?;
+            .await?;
         Ok(response.value)
     }
 
@@ -68,7 +67,7 @@ impl Records for EtcdStore {
             .and_then([TxnOp::put(self.key(name), value.as_str(), None)])
             .or_else([TxnOp::get(self.key(name), None)]);
         self.own_writes.forget(name);
-        let response = self.txn(by, txn).await.map_err(CallError::into_error)?;
+        let response = self.txn(by, txn).await?;
         if response.value.succeeded() {
             let revision = self.record_write(response.value.header());
             self.own_writes.remember(name, Entry { value, version: revision, lease: 0 });
@@ -117,7 +116,7 @@ impl Records for EtcdStore {
                     self.lease.forget(&lease);
                     lease = self.renew_or_grant_lease(by).await?;
                 }
-                Err(failure) => return Err(failure.into_error()),
+                Err(failure) => return Err(failure.into()),
             }
         }
         Err(DcsError::unreachable("etcd", 0, "the lease was lost twice"))
@@ -134,7 +133,7 @@ impl Records for EtcdStore {
             .when(self.compare(name, Expect::Absent)?)
             .and_then([TxnOp::put(self.key(name), "", on_my_lease)])
             .or_else([TxnOp::get(self.key(name), None)]);
-        let response = self.txn(by, race).await.map_err(CallError::into_error)?;
+        let response = self.txn(by, race).await?;
         let won = response.value.succeeded()
             || key_read_by(&response.value).is_some_and(|kv| kv.lease() == lease);
         if !won {
@@ -144,7 +143,7 @@ impl Records for EtcdStore {
             .when([Compare::lease(self.key(name), CompareOp::Equal, lease)])
             .and_then([TxnOp::put(self.key(name), "", None)])
             .or_else([TxnOp::get(self.key(name), None)]);
-        let response = self.txn(by, detach_lease).await.map_err(CallError::into_error)?;
+        let response = self.txn(by, detach_lease).await?;
         if response.value.succeeded() {
             self.record_write(response.value.header());
             return Ok(());
@@ -166,7 +165,7 @@ impl Records for EtcdStore {
             .and_then([TxnOp::delete(self.key(name), None)])
             .or_else([TxnOp::get(self.key(name), None)]);
         self.own_writes.forget(name);
-        let response = self.txn(by, txn).await.map_err(CallError::into_error)?;
+        let response = self.txn(by, txn).await?;
         if has_written(&response.value) {
             self.record_write(response.value.header());
             return Ok(());
@@ -190,8 +189,7 @@ impl Records for EtcdStore {
                 let options = DeleteOptions::new().with_prefix();
                 async move { client.kv_client().delete(prefix, Some(options)).await }
             })
-            .await
-            .map_err(CallError::into_error)?;
+            .await?;
         if response.value.deleted() > 0 {
             self.record_write(response.value.header());
         }

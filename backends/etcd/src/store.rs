@@ -41,11 +41,11 @@ pub(crate) fn entries(prefix: &str, response: &GetResponse) -> BTreeMap<String, 
     entries.collect()
 }
 
-impl CallError {
-    pub(crate) fn into_error(self) -> DcsError {
-        match self {
-            Self::LeaseGone => DcsError::unreachable("etcd", 0, "the lease was lost twice"),
-            Self::Failed(error) => error,
+impl From<CallError> for DcsError {
+    fn from(error: CallError) -> Self {
+        match error {
+            CallError::LeaseGone => Self::unreachable("etcd", 0, "the lease was lost twice"),
+            CallError::Failed(error) => error,
         }
     }
 }

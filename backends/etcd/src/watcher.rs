@@ -147,10 +147,7 @@ pub(crate) async fn run_watch(
 /// Applies all events of a message, then notes its revision, so that a reader that waits for it finds them
 /// all.
 fn apply_events(store: &EtcdStore, notifier: &WatchNotifier, message: &WatchResponse) {
-    let mut changes = Vec::with_capacity(message.events().len());
-    for event in message.events() {
-        changes.extend(apply_event(store, event));
-    }
+    let changes = Vec::from_iter(message.events().iter().filter_map(|it| apply_event(store, it)));
     if let (Some(header), false) = (message.header(), message.events().is_empty()) {
         store.own_writes.copy.mark_applied(header.revision());
     }

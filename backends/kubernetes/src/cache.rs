@@ -4,7 +4,7 @@
 //! restored to an older state. The flat copy that [`hathi_dcs::Freshness::Watched`] reads is made from it.
 
 use crate::layout::{ClusterObject, LeaderRecord, read, version_of};
-use crate::objects::{Object, WireObject};
+use crate::objects::{Object, ObjectKind, WireObject};
 use hathi_dcs::kv::OwnWrites;
 use hathi_dcs::kv::watch_cache::KeyValue;
 use hathi_dcs::{ClusterView, Millis, boottime};
@@ -13,13 +13,6 @@ use std::collections::BTreeMap;
 
 /// The records as a flat store has them. In Kubernetes no key is bound to a lease.
 pub(crate) type Keys = BTreeMap<String, KeyValue<()>>;
-
-/// The two watches: the cluster's objects, and its Pods.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum WatchedKind {
-    Objects,
-    Pods,
-}
 
 /// One object or Pod, or its absence, as of a version.
 #[derive(Clone, Debug)]
@@ -63,10 +56,10 @@ struct Inner {
 }
 
 impl Inner {
-    fn of(&mut self, watched: WatchedKind) -> &mut CachedObjects {
-        match watched {
-            WatchedKind::Objects => &mut self.objects,
-            WatchedKind::Pods => &mut self.pods,
+    fn of(&mut self, kind: ObjectKind) -> &mut CachedObjects {
+        match kind {
+            ObjectKind::Endpoints | ObjectKind::ConfigMaps => &mut self.objects,
+            ObjectKind::Pods => &mut self.pods,
         }
     }
 
@@ -119,11 +112,9 @@ impl ObjectCache {
 
     /// The Pods that have a member record.
     pub fn members(&self) -> Vec<String> {
-        let inner = self.inner.lock();
-        let with_record = inner.pods.slots.iter().filter(|(_, slot)| {
-            slot.object.as_ref().is_some_and(|pod| pod.annotations.contains_key("status"))
-        });
-        with_record.map(|(name, _)| name.clone()).collect()
+        self.select_pods(|name, pod| {
+            pod.annotations.contains_key("status").then(|| name.to_owned())
+        })
     }
 
     /// Forgets this Pod's record, because its current value is unknown. The next record is then always
@@ -140,21 +131,21 @@ impl ObjectCache {
 
     /// Returns the newest version that was seen. A read that begins now cannot be older, unless the store
     /// itself was restored to an older state.
-    pub fn newest(&self, watched: WatchedKind) -> u64 {
-        self.inner.lock().of(watched).newest
+    pub fn newest(&self, kind: ObjectKind) -> u64 {
+        self.inner.lock().of(kind).newest
     }
 
     /// Takes an object from an answer or a watch; `None` is a deletion.
-    pub fn put(&self, watched: WatchedKind, name: String, version: u64, object: Option<Object>) {
+    pub fn put(&self, kind: ObjectKind, name: String, version: u64, object: Option<Object>) {
         let mut inner = self.inner.lock();
-        inner.of(watched).put(name, version, object);
+        inner.of(kind).put(name, version, object);
         self.observe(&mut inner);
     }
 
     /// Notes that an object does not exist. `newest_at_request` is the newest version at the time of the request.
-    pub fn record_absence(&self, watched: WatchedKind, name: &str, newest_at_request: u64) {
+    pub fn record_absence(&self, kind: ObjectKind, name: &str, newest_at_request: u64) {
         let mut inner = self.inner.lock();
-        let known = inner.of(watched);
+        let known = inner.of(kind);
         if known.slots.get(name).is_none_or(|slot| slot.version <= newest_at_request) {
             known
                 .slots
@@ -170,7 +161,7 @@ impl ObjectCache {
     /// An object in the list has no version that can be compared.
     pub fn adopt_list(
         &self,
-        watched: WatchedKind,
+        kind: ObjectKind,
         version: u64,
         newest_at_request: u64,
         items: Vec<WireObject>,
@@ -178,7 +169,7 @@ impl ObjectCache {
         let items: Result<Vec<_>, _> = items.into_iter().map(Object::of).collect();
         let items = items?;
         let mut inner = self.inner.lock();
-        let cached = inner.of(watched);
+        let cached = inner.of(kind);
         if version < newest_at_request {
             // The store was restored from a backup, or is another one: earlier versions say nothing about it.
             *cached = CachedObjects::default();
@@ -293,7 +284,7 @@ mod tests {
 
     fn put(cache: &ObjectCache, version: u64, annotations: &[(&str, &str)]) {
         let (name, object) = Object::of(sent("golden", version, annotations)).expect("right");
-        cache.put(WatchedKind::Objects, name, version, Some(object));
+        cache.put(ObjectKind::ConfigMaps, name, version, Some(object));
     }
 
     /// A renewal keeps the lock. Without one the lock ends a ttl after the last change that this member
@@ -332,7 +323,7 @@ mod tests {
         let cache = ObjectCache::new("golden", true);
         for _ in 0..2 {
             let (name, pod) = Object::of(sent("alpha", 11, &[("status", "{}")])).expect("right");
-            cache.put(WatchedKind::Pods, name, 11, Some(pod));
+            cache.put(ObjectKind::Pods, name, 11, Some(pod));
             assert_eq!(cache.members(), ["alpha"]);
             cache.forget_pod("alpha");
             assert!(cache.members().is_empty());
@@ -345,14 +336,14 @@ mod tests {
     fn versions_never_go_back_unless_the_store_did() {
         let cache = ObjectCache::new("golden", true);
         put(&cache, 5, &[("leader", "a")]);
-        let newest_at_request = cache.newest(WatchedKind::Objects);
-        cache.adopt_list(WatchedKind::Objects, 9, newest_at_request, vec![]).expect("a list");
+        let newest_at_request = cache.newest(ObjectKind::ConfigMaps);
+        cache.adopt_list(ObjectKind::ConfigMaps, 9, newest_at_request, vec![]).expect("a list");
         assert_eq!(cache.object(ClusterObject::Leader), None, "the list does not have it");
         put(&cache, 7, &[("leader", "a")]);
         assert_eq!(cache.object(ClusterObject::Leader), None, "a late answer from before the list");
         put(&cache, 12, &[("leader", "b")]);
         cache
-            .adopt_list(WatchedKind::Objects, 10, 9, vec![sent("golden", 8, &[])])
+            .adopt_list(ObjectKind::ConfigMaps, 10, 9, vec![sent("golden", 8, &[])])
             .expect("a list");
         let listed_name = cache.object(ClusterObject::Leader).expect("there");
         assert_eq!(
@@ -361,7 +352,7 @@ mod tests {
             "mine is newer"
         );
         cache
-            .adopt_list(WatchedKind::Objects, 3, 12, vec![sent("golden", 2, &[])])
+            .adopt_list(ObjectKind::ConfigMaps, 3, 12, vec![sent("golden", 2, &[])])
             .expect("a list");
         let listed_name = cache.object(ClusterObject::Leader).expect("there");
         assert_eq!(
@@ -371,11 +362,11 @@ mod tests {
         );
         let bad = serde_json::json!({"metadata": {"name": "x", "resourceVersion": "abc"}});
         let bad = serde_json::from_value(bad).expect("an object");
-        assert!(cache.adopt_list(WatchedKind::Objects, 13, 3, vec![bad]).is_err());
+        assert!(cache.adopt_list(ObjectKind::ConfigMaps, 13, 3, vec![bad]).is_err());
         put(&cache, 20, &[("leader", "c")]);
-        cache.record_absence(WatchedKind::Objects, "golden", 19);
+        cache.record_absence(ObjectKind::ConfigMaps, "golden", 19);
         assert!(cache.object(ClusterObject::Leader).is_some(), "seen after the question");
-        cache.record_absence(WatchedKind::Objects, "golden", 20);
+        cache.record_absence(ObjectKind::ConfigMaps, "golden", 20);
         assert_eq!(cache.object(ClusterObject::Leader), None);
         put(&cache, 21, &[("leader", "c")]);
         assert!(cache.object(ClusterObject::Leader).is_some(), "made again");

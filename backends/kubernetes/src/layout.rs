@@ -81,7 +81,6 @@ const STATUS_ANNOTATIONS: &[&str] = &[
     "stopped_at",
     COMMITS_ANNOTATION,
 ];
-const FAILOVER_ANNOTATIONS: &[&str] = &["leader", "member", "scheduled_at", "site"];
 
 /// Converts the scope and its Citus group to the beginning of the objects' names.
 pub(crate) fn base(scope: &Scope) -> String {
@@ -122,39 +121,30 @@ fn text_of<T: ToString>(value: Option<T>) -> Option<String> {
 pub(crate) fn changes_to_write(record: &str, value: &str) -> Changes {
     match record {
         "status" => status(&Status::parse(value)),
-        "sync" => {
-            let Ok(Value::Object(map)) = serde_json::from_str::<Value>(value) else {
-                return changes_to_remove(record);
+        "sync" | "failover" => {
+            let fields: Value = serde_json::from_str(value).unwrap_or_default();
+            let field = |name| match name {
+                "quorum" => text_of(fields[name].as_u64()),
+                _ => text_of(fields[name].as_str()),
             };
-            let field = |name: &str| map.get(name).and_then(Value::as_str).map(str::to_owned);
-            let quorum = text_of(map.get("quorum").and_then(Value::as_u64));
-            vec![
-                ("leader", field("leader")),
-                ("quorum", quorum),
-                ("sync_standby", field("sync_standby")),
-            ]
-        }
-        "failover" => {
-            let map = serde_json::from_str::<Map<String, Value>>(value).unwrap_or_default();
-            let field = |name: &str| map.get(name).and_then(Value::as_str).map(str::to_owned);
-            FAILOVER_ANNOTATIONS.iter().map(|name| (*name, field(name))).collect()
+            annotations_of(record).iter().map(|name| (*name, field(*name))).collect()
         }
         "initialize" => vec![("initialize", Some(value.to_owned())), (BOOTSTRAP_ANNOTATION, None)],
-        "config" => vec![("config", Some(value.to_owned()))],
-        "operation" => vec![(OPERATION_ANNOTATION, Some(value.to_owned()))],
-        "events" => vec![(EVENTS_ANNOTATION, Some(value.to_owned()))],
-        "history" => vec![("history", Some(value.to_owned()))],
-        "failsafe" => vec![("failsafe", Some(value.to_owned()))],
-        _ => Vec::new(),
+        _ => annotations_of(record).iter().map(|name| (*name, Some(value.to_owned()))).collect(),
     }
 }
 
 /// Returns the changes that remove all annotations of a record.
 pub(crate) fn changes_to_remove(record: &str) -> Changes {
-    let names: &[&'static str] = match record {
+    annotations_of(record).iter().map(|name| (*name, None)).collect()
+}
+
+/// The annotations that hold a record.
+fn annotations_of(record: &str) -> &'static [&'static str] {
+    match record {
         "status" => STATUS_ANNOTATIONS,
         "sync" => &["leader", "quorum", "sync_standby"],
-        "failover" => FAILOVER_ANNOTATIONS,
+        "failover" => &["leader", "member", "scheduled_at", "site"],
         "initialize" => &["initialize", BOOTSTRAP_ANNOTATION],
         "config" => &["config"],
         "operation" => &[OPERATION_ANNOTATION],
@@ -162,8 +152,7 @@ pub(crate) fn changes_to_remove(record: &str) -> Changes {
         "history" => &["history"],
         "failsafe" => &["failsafe"],
         _ => &[],
-    };
-    names.iter().map(|name| (*name, None)).collect()
+    }
 }
 
 pub(crate) fn status(status: &Status) -> Changes {
@@ -186,16 +175,14 @@ pub(crate) fn status(status: &Status) -> Changes {
 
 /// Reads a record's value from its object's annotations; `None` if there is no such record.
 pub(crate) fn read(record: &str, annotations: &Annotations) -> Option<String> {
-    let pick = |names: &[&str]| {
-        let stored = names.iter().filter_map(|name| {
-            let value = annotations.get(*name)?;
-            Some(((*name).to_owned(), Value::from(value.clone())))
-        });
-        stored.collect::<Map<String, Value>>()
+    let pick = || {
+        let stored =
+            |name: &&str| Some(((*name).to_owned(), annotations.get(*name)?.as_str().into()));
+        annotations_of(record).iter().filter_map(stored).collect::<Map<String, Value>>()
     };
     match record {
         "status" => {
-            let mut map = pick(STATUS_ANNOTATIONS);
+            let mut map = pick();
             if let Some((value, at)) =
                 annotations.get(COMMITS_ANNOTATION).and_then(|text| text.split_once('@'))
                 && annotations.get("optime").is_some_and(|optime| optime == at)
@@ -205,12 +192,12 @@ pub(crate) fn read(record: &str, annotations: &Annotations) -> Option<String> {
             (!map.is_empty()).then(|| Status::parse(&json::compact(&map)).to_wire())
         }
         "sync" => {
-            let map = pick(&["leader", "quorum", "sync_standby"]);
+            let map = pick();
             (!map.is_empty()).then(|| SyncState::parse(&json::compact(&map)).to_wire())
         }
         // This record exists as long as its object does.
         "failover" => {
-            let map = pick(FAILOVER_ANNOTATIONS);
+            let map = pick();
             Some(Failover::parse(&json::compact(&map)).to_wire())
         }
         "operation" => annotations.get(OPERATION_ANNOTATION).cloned(),

@@ -6,7 +6,7 @@
 use crate::layout::{Changes, ClusterObject, LeaderRecord, now, status as status_changes};
 use crate::objects::Object;
 use crate::pod;
-use crate::store::{KubernetesStore, Precondition, WriteResult};
+use crate::store::{KubernetesStore, WriteResult};
 use async_trait::async_trait;
 use hathi_dcs::kv::LeaderKey;
 use hathi_dcs::kv::watch_cache::KeyValue;
@@ -60,7 +60,7 @@ impl KubernetesStore {
                 None => self.read_leader(by).await?,
             };
             let Some(object) = stored.filter(is_mine) else { return Ok(None) };
-            let unchanged = Precondition::Version(object.version);
+            let unchanged = Some(object.version);
             if let WriteResult::Written(object) =
                 self.patch(ClusterObject::Leader, changes, None, unchanged, false, by).await?
             {
@@ -83,7 +83,7 @@ impl KubernetesStore {
         let may_have_owned = self.may_own_lock.swap(true, Ordering::AcqRel);
         let result = match current {
             Some(object) => {
-                let current = Precondition::Version(object.version);
+                let current = Some(object.version);
                 self.patch(ClusterObject::Leader, &changes, subsets, current, true, by).await
             }
             None => self.create(ClusterObject::Leader, &changes, subsets, true, by).await,
@@ -166,11 +166,8 @@ impl LeaderKey for KubernetesStore {
     /// Empties the Endpoints in the same write, so that the Service leads to the former leader no more.
     async fn revoke(&self, version: Version, by: Deadline) -> Result<(), DcsError> {
         let subsets = self.config.use_endpoints.then(|| json!([]));
-        let unchanged = Precondition::Version(version.0);
-        match self
-            .patch(ClusterObject::Leader, &vec![("leader", None)], subsets, unchanged, true, by)
-            .await?
-        {
+        let (changes, unchanged) = (vec![("leader", None)], Some(version.0));
+        match self.patch(ClusterObject::Leader, &changes, subsets, unchanged, true, by).await? {
             WriteResult::Written(_) => Ok(()),
             WriteResult::Conflict { .. } | WriteResult::Absent { .. } => {
                 Err(DcsError::conflict("leader"))
@@ -195,11 +192,8 @@ impl LeaderKey for KubernetesStore {
                 (None, _) if sent_before => return Ok(()),
                 (leader, _) => return Err(not_owner(leader)),
             };
-            let precondition = Precondition::Version(object.version);
-            match self
-                .patch(ClusterObject::Leader, &changes, subsets.clone(), precondition, true, by)
-                .await?
-            {
+            let (subsets, unchanged) = (subsets.clone(), Some(object.version));
+            match self.patch(ClusterObject::Leader, &changes, subsets, unchanged, true, by).await? {
                 WriteResult::Written(_) => {
                     self.may_own_lock.store(false, Ordering::Release);
                     if let Some(status) = status {

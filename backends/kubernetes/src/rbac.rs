@@ -56,10 +56,7 @@ pub(crate) async fn find_missing_rights(
             });
             let request = Request::post(REVIEW_PATH).header(CONTENT_TYPE, "application/json");
             let request = request.body(review.to_string().into_bytes());
-            let request = request.map_err(|why| DcsError::NotRetriable {
-                store: servers.store(),
-                why: why.to_string(),
-            })?;
+            let request = request.map_err(|why| DcsError::not_retriable(servers.store(), why))?;
             let kind = "selfsubjectaccessreviews";
             let call = ApiRequest { verb: "create", kind, request, is_for_lock: false };
             let response = servers.call(by, &call).await?;

@@ -6,7 +6,7 @@ use crate::layout::{
 };
 use crate::objects::{Object, ObjectKind};
 use crate::pod::{REVISION_LABEL, is_up_to_date, labels, without_leader_labels};
-use crate::store::{KubernetesStore, Precondition, WriteResult};
+use crate::store::{KubernetesStore, WriteResult};
 use async_trait::async_trait;
 use hathi_dcs::kv::Records;
 use hathi_dcs::kv::watch_cache::KeyValue;
@@ -46,31 +46,25 @@ impl KubernetesStore {
                 .await?
                 .ok_or_else(|| DcsError::conflict(name));
         }
+        let patch = |version| self.patch(target, &changes, None, version, false, by);
+        let create = || self.create(target, &changes, None, false, by);
         let same = |object: &Object| read(name, &object.annotations).as_deref() == Some(value);
         let mut may_be_written = false;
         for _ in 0..MAX_ATTEMPTS {
             match expect {
-                Expect::Anything => {
-                    match self
-                        .patch(target, &changes, None, Precondition::Anything, false, by)
-                        .await?
-                    {
-                        WriteResult::Written(object) => return Ok(object),
-                        WriteResult::Conflict { .. } => {}
-                        WriteResult::Absent { .. } => {
-                            if let WriteResult::Written(object) =
-                                self.create(target, &changes, None, false, by).await?
-                            {
-                                return Ok(object);
-                            }
+                Expect::Anything => match patch(None).await? {
+                    WriteResult::Written(object) => return Ok(object),
+                    WriteResult::Conflict { .. } => {}
+                    WriteResult::Absent { .. } => {
+                        if let WriteResult::Written(object) = create().await? {
+                            return Ok(object);
                         }
                     }
-                }
+                },
                 // To the API server, a version of 0 would mean no version at all. (INV-25)
                 Expect::Version(Version(0)) => return Err(DcsError::conflict(name)),
                 Expect::Version(Version(version)) if !has_digest(name) => {
-                    let precondition = Precondition::Version(version);
-                    match self.patch(target, &changes, None, precondition, false, by).await? {
+                    match patch(Some(version)).await? {
                         WriteResult::Written(object) => return Ok(object),
                         // The store has the wanted value, and an attempt of this call had no answer: that
                         // attempt wrote it, or another client that wanted the same value.
@@ -96,11 +90,8 @@ impl KubernetesStore {
                     let result = match stored {
                         Some(object) if may_be_written && same(&object) => return Ok(object),
                         _ if !is_met => return Err(DcsError::conflict(name)),
-                        None => self.create(target, &changes, None, false, by).await?,
-                        Some(object) => {
-                            let precondition = Precondition::Version(object.version);
-                            self.patch(target, &changes, None, precondition, false, by).await?
-                        }
+                        None => create().await?,
+                        Some(object) => patch(Some(object.version)).await?,
                     };
                     match result {
                         WriteResult::Written(object) => return Ok(object),
@@ -125,7 +116,7 @@ impl KubernetesStore {
         let target = self.object_of(name)?;
         let changes = changes_to_remove(name);
         let has_record = |object: &Object| read(name, &object.annotations).is_some();
-        let precondition = match expect {
+        let version = match expect {
             Expect::Absent => {
                 return match self.get(target, false, by).await?.filter(has_record) {
                     Some(_) => Err(DcsError::conflict(name)),
@@ -133,11 +124,11 @@ impl KubernetesStore {
                 };
             }
             Expect::Version(Version(0)) => return Err(DcsError::conflict(name)),
-            Expect::Version(Version(version)) => Precondition::Version(version),
-            Expect::Anything => Precondition::Anything,
+            Expect::Version(Version(version)) => Some(version),
+            Expect::Anything => None,
         };
         for _ in 0..MAX_ATTEMPTS {
-            match (self.patch(target, &changes, None, precondition, false, by).await?, expect) {
+            match (self.patch(target, &changes, None, version, false, by).await?, expect) {
                 (WriteResult::Written(_), _) | (WriteResult::Absent { .. }, Expect::Anything) => {
                     return Ok(());
                 }
@@ -314,8 +305,8 @@ impl Records for KubernetesStore {
                         return if is_mine { Ok(()) } else { Err(DcsError::conflict(name)) };
                     }
                     None => {
-                        let precondition = Precondition::Version(object.version);
-                        self.patch(ClusterObject::Config, &changes, None, precondition, false, by)
+                        let version = Some(object.version);
+                        self.patch(ClusterObject::Config, &changes, None, version, false, by)
                             .await?
                     }
                 },

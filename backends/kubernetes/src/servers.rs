@@ -367,15 +367,9 @@ impl Servers {
             }
         };
         let retry_after = head.headers.get(http::header::RETRY_AFTER);
-        let retry_after = retry_after.and_then(|value| value.to_str().ok()?.trim().parse().ok());
-        classify_response(
-            &self.config,
-            call,
-            head.status,
-            body,
-            retry_after.map(Duration::from_secs),
-        )
-        .map_err(|why| self.not_retriable(why))
+        let seconds = retry_after.and_then(|value| value.to_str().ok()?.trim().parse().ok());
+        classify_response(&self.config, call, head.status, body, seconds.map(Duration::from_secs))
+            .map_err(|why| self.not_retriable(why))
     }
 
     /// Watches objects of one kind from a version on.
@@ -524,10 +518,9 @@ fn addresses(endpoints: &Endpoints) -> Vec<String> {
 
 /// Returns the message in the server's `Status`.
 fn message(body: &[u8]) -> String {
-    let status = serde_json::from_slice::<Value>(body).ok();
-    let message = status.as_ref().and_then(|status| status.get("message")).and_then(Value::as_str);
-    let text = message.map(str::to_owned);
-    let text = text.unwrap_or_else(|| String::from_utf8_lossy(body).trim().to_owned());
+    let status: Value = serde_json::from_slice(body).unwrap_or_default();
+    let whole = String::from_utf8_lossy(body);
+    let text = status["message"].as_str().unwrap_or(whole.trim());
     text.lines().next().unwrap_or_default().chars().take(300).collect()
 }
 

@@ -1,6 +1,6 @@
 //! [`KvStore`] for Kubernetes: reads of all objects, and the requests that the other modules use.
 
-use crate::cache::{ObjectCache, WatchedKind};
+use crate::cache::ObjectCache;
 use crate::layout::{self, Changes, ClusterObject, GROUP_LABEL};
 use crate::objects::{Object, ObjectKind, WireList, WireObject, version};
 use crate::pod::Labels;
@@ -93,13 +93,6 @@ pub(crate) enum WriteResult {
     },
 }
 
-/// Condition of a patch on the object.
-#[derive(Clone, Copy, Debug)]
-pub(crate) enum Precondition {
-    Anything,
-    Version(u64),
-}
-
 impl KubernetesStore {
     pub(crate) fn timing(&self) -> Timing {
         *self.timing.lock()
@@ -128,19 +121,12 @@ impl KubernetesStore {
         layout::labels(&self.config, &self.scope)
     }
 
-    fn watched_kind(kind: ObjectKind) -> WatchedKind {
-        match kind {
-            ObjectKind::Pods => WatchedKind::Pods,
-            ObjectKind::Endpoints | ObjectKind::ConfigMaps => WatchedKind::Objects,
-        }
-    }
-
     /// Takes an object from an answer into the cache.
     fn cache_object(&self, kind: ObjectKind, body: &[u8]) -> Result<Object, DcsError> {
         let received = serde_json::from_slice::<WireObject>(body)
             .map_err(|why| self.unexpected_answer(why))?;
         let (name, object) = Object::of(received).map_err(|why| self.unexpected_answer(why))?;
-        self.cache.put(Self::watched_kind(kind), name, object.version, Some(object.clone()));
+        self.cache.put(kind, name, object.version, Some(object.clone()));
         self.publish();
         Ok(object)
     }
@@ -155,16 +141,18 @@ impl KubernetesStore {
         DcsError::unreachable(self.servers.store(), 0, why)
     }
 
-    fn write_result(
+    /// Sends a write, and takes the written object into the cache.
+    async fn write(
         &self,
         kind: ObjectKind,
-        response: &ApiResponse,
+        call: ApiRequest,
+        by: Deadline,
     ) -> Result<WriteResult, DcsError> {
-        let was_retried = response.was_retried;
-        match response.status {
+        let ApiResponse { status, body, was_retried } = self.servers.call(by, &call).await?;
+        match status {
             404 => Ok(WriteResult::Absent { was_retried }),
             409 => Ok(WriteResult::Conflict { was_retried }),
-            _ => Ok(WriteResult::Written(self.cache_object(kind, &response.body)?)),
+            _ => Ok(WriteResult::Written(self.cache_object(kind, &body)?)),
         }
     }
 
@@ -180,10 +168,10 @@ impl KubernetesStore {
         let request =
             self.check_request(self.requests(kind.resource()).get(name, &GetParams::default()))?;
         let call = ApiRequest { is_for_lock, ..call("get", kind, request) };
-        let newest_at_request = self.cache.newest(WatchedKind::Objects);
+        let newest_at_request = self.cache.newest(kind);
         let response = self.servers.call(by, &call).await?;
         if response.status == 404 {
-            self.cache.record_absence(WatchedKind::Objects, name, newest_at_request);
+            self.cache.record_absence(kind, name, newest_at_request);
             self.publish();
             return Ok(None);
         }
@@ -201,7 +189,7 @@ impl KubernetesStore {
         })
     }
 
-    /// Changes annotations of an existing object.
+    /// Changes annotations of an existing object, if it has this version. Without one, any version will do.
     ///
     /// This is a plain merge patch. Patroni sends a strategic one, which writes an empty text instead of
     /// removing an annotation if the object has no annotations at all (seen on 1.20).
@@ -210,14 +198,14 @@ impl KubernetesStore {
         target: ClusterObject,
         changes: &Changes,
         subsets: Option<Value>,
-        precondition: Precondition,
+        version: Option<u64>,
         is_for_lock: bool,
         by: Deadline,
     ) -> Result<WriteResult, DcsError> {
         let kind = self.objects();
         let name = self.cache.name(target);
         let mut metadata = self.metadata(name, changes);
-        if let Precondition::Version(version) = precondition {
+        if let Some(version) = version {
             metadata["resourceVersion"] = json!(version.to_string());
         }
         let mut body = json!({"metadata": metadata});
@@ -227,9 +215,7 @@ impl KubernetesStore {
         let params = PatchParams::default();
         let requests = self.requests(kind.resource());
         let request = self.check_request(requests.patch(name, &params, &Patch::Merge(body)))?;
-        let call = ApiRequest { is_for_lock, ..call("patch", kind, request) };
-        let response = self.servers.call(by, &call).await?;
-        self.write_result(kind, &response)
+        self.write(kind, ApiRequest { is_for_lock, ..call("patch", kind, request) }, by).await
     }
 
     /// Creates an object that does not exist.
@@ -250,9 +236,7 @@ impl KubernetesStore {
         let requests = self.requests(kind.resource());
         let body = body.to_string().into_bytes();
         let request = self.check_request(requests.create(&PostParams::default(), body))?;
-        let call = ApiRequest { is_for_lock, ..call("create", kind, request) };
-        let response = self.servers.call(by, &call).await?;
-        self.write_result(kind, &response)
+        self.write(kind, ApiRequest { is_for_lock, ..call("create", kind, request) }, by).await
     }
 
     /// Writes labels and record of a Pod in one patch.
@@ -279,8 +263,7 @@ impl KubernetesStore {
         let params = PatchParams::default();
         let requests = self.requests("pods");
         let request = self.check_request(requests.patch(name, &params, &Patch::Merge(body)))?;
-        let response = self.servers.call(by, &call("patch", ObjectKind::Pods, request)).await?;
-        self.write_result(ObjectKind::Pods, &response)
+        self.write(ObjectKind::Pods, call("patch", ObjectKind::Pods, request), by).await
     }
 
     /// Creates the headless Service that keeps the control plane from deleting these Endpoints. Optional: if
@@ -317,11 +300,8 @@ impl KubernetesStore {
         let request = self.check_request(self.requests(kind.resource()).list(&params))?;
         let response = self.servers.call(by, &call("list", kind, request)).await?;
         if response.status != 200 {
-            return Err(self.not_retriable(format!(
-                "namespace {:?} has no {}",
-                self.config.namespace,
-                kind.resource()
-            )));
+            let (namespace, resource) = (&self.config.namespace, kind.resource());
+            return Err(self.not_retriable(format!("namespace {namespace:?} has no {resource}")));
         }
         let list = serde_json::from_slice::<WireList>(&response.body);
         let list = list.map_err(|why| self.unexpected_answer(why))?;
@@ -332,11 +312,10 @@ impl KubernetesStore {
 
     /// Takes all objects of one kind into the cache, and returns the version of the list.
     pub(crate) async fn list(&self, kind: ObjectKind, by: Deadline) -> Result<u64, DcsError> {
-        let watched = Self::watched_kind(kind);
-        let newest_at_request = self.cache.newest(watched);
+        let newest_at_request = self.cache.newest(kind);
         let (list_version, items) = self.read_list(kind, &self.selector, by).await?;
         self.cache
-            .adopt_list(watched, list_version, newest_at_request, items)
+            .adopt_list(kind, list_version, newest_at_request, items)
             .map_err(|why| self.unexpected_answer(why))?;
         Ok(list_version)
     }
@@ -441,7 +420,7 @@ impl KvStore for KubernetesStore {
         let pods = self.read_list(ObjectKind::Pods, &selector, by);
         let ((_, objects), (_, pods)) = tokio::try_join!(objects, pods)?;
         let mut caches = BTreeMap::<CitusGroup, ObjectCache>::new();
-        for (watched, items) in [(WatchedKind::Objects, objects), (WatchedKind::Pods, pods)] {
+        for (kind, items) in [(self.objects(), objects), (ObjectKind::Pods, pods)] {
             for item in items {
                 let (name, object) = Object::of(item).map_err(|why| self.unexpected_answer(why))?;
                 let label = object.labels.get(GROUP_LABEL);
@@ -452,7 +431,7 @@ impl KvStore for KubernetesStore {
                     let base = layout::base(&self.scope.clone().with_group(Some(group)));
                     ObjectCache::new(&base, self.config.use_endpoints)
                 });
-                cache.put(watched, name, object.version, Some(object));
+                cache.put(kind, name, object.version, Some(object));
             }
         }
         let ttl = self.timing().ttl;

@@ -7,7 +7,7 @@
 //! ```
 //! The server limits the duration of a watch. After such an end the watch continues from its last version.
 
-use crate::cache::{Keys, WatchedKind};
+use crate::cache::Keys;
 use crate::objects::{Object, ObjectKind, WireObject, version};
 use crate::rbac::find_missing_rights;
 use crate::store::KubernetesStore;
@@ -98,9 +98,8 @@ impl KubernetesStore {
         notifier.send(Change::Everything);
         let ttl = || self.timing().ttl;
         let mut reported = self.cache.keys(ttl());
-        let mut objects =
-            pin!(self.follow_one(self.objects(), WatchedKind::Objects, at_object, objects));
-        let mut pods = pin!(self.follow_one(ObjectKind::Pods, WatchedKind::Pods, at_pod, pods));
+        let mut objects = pin!(self.follow_one(self.objects(), at_object, objects));
+        let mut pods = pin!(self.follow_one(ObjectKind::Pods, at_pod, pods));
         loop {
             let left = self.cache.lock_expires_at(ttl()).map(|ends| Deadline(ends).left());
             let end = async {
@@ -126,9 +125,7 @@ impl KubernetesStore {
     /// Checks the rights once, and logs all missing ones in one line.
     async fn check_rights(&self) {
         // A tool has no Pod, and never leads.
-        if self.are_rights_checked.load(Ordering::Relaxed)
-            || self.me.as_str() == hathi_dcs::MemberName::TOOL
-        {
+        if self.are_rights_checked.load(Ordering::Relaxed) {
             return;
         }
         let by = Deadline::in_ms(SETUP_TIMEOUT_MS);
@@ -160,13 +157,7 @@ impl KubernetesStore {
     }
 
     /// Watches one kind from a version on until that fails, and returns the reason.
-    async fn follow_one(
-        &self,
-        kind: ObjectKind,
-        watched: WatchedKind,
-        mut from: u64,
-        mut events: WatchEvents,
-    ) -> String {
+    async fn follow_one(&self, kind: ObjectKind, mut from: u64, mut events: WatchEvents) -> String {
         loop {
             let (seconds, grace) = watch_timeouts(self.timing().ttl);
             let limit = Duration::from_secs(u64::from(seconds)) + grace;
@@ -180,7 +171,7 @@ impl KubernetesStore {
                     }
                     Err(why) => return why,
                 },
-                Ok(Some(event)) => event.and_then(|event| self.apply_event(watched, event)),
+                Ok(Some(event)) => event.and_then(|event| self.apply_event(kind, event)),
             };
             match applied {
                 Ok(version) => from = from.max(version),
@@ -190,11 +181,7 @@ impl KubernetesStore {
     }
 
     /// Takes an event into the cache, and returns its version.
-    fn apply_event(
-        &self,
-        watched: WatchedKind,
-        event: WatchEvent<WireObject>,
-    ) -> Result<u64, String> {
+    fn apply_event(&self, kind: ObjectKind, event: WatchEvent<WireObject>) -> Result<u64, String> {
         let (received, is_deleted) = match event {
             WatchEvent::Added(received) | WatchEvent::Modified(received) => (received, false),
             WatchEvent::Deleted(received) => (received, true),
@@ -206,7 +193,7 @@ impl KubernetesStore {
         };
         let (name, object) = Object::of(received)?;
         let version = object.version;
-        self.cache.put(watched, name, version, (!is_deleted).then_some(object));
+        self.cache.put(kind, name, version, (!is_deleted).then_some(object));
         self.publish();
         Ok(version)
     }

@@ -56,7 +56,7 @@ impl RedisStore {
                 self.own_writes.record_write(revision);
                 if self.leader_revision.swap(revision, Ordering::AcqRel) != revision {
                     // The key was created again, so the member record may be gone, too.
-                    self.forget_member_renewal();
+                    *self.member_renewal.lock() = None;
                 }
                 Ok(true)
             }

@@ -40,9 +40,8 @@ impl Records for RedisStore {
         let sent_at = boottime();
         let fresh = timing.loop_wait_ms() * 9 / 10;
         let same = |entry: KeyValue<String>| entry.value == value && entry.lease == self.lease;
-        if self
-            .last_member_renewal()
-            .is_some_and(|(at, ttl)| ttl == timing.ttl && sent_at.since(at) < fresh)
+        let renewal = *self.member_renewal.lock();
+        if renewal.is_some_and(|(at, ttl)| ttl == timing.ttl && sent_at.since(at) < fresh)
             && self.own_writes.cached_entry(&name).is_some_and(same)
         {
             return Ok(());
@@ -50,7 +49,7 @@ impl Records for RedisStore {
         self.own_writes.forget(&name);
         let args = ["member", &name, &value, &self.lease, &timing.ttl_ms().to_string()];
         let revision = self.record_reply(&name, &self.servers.call(by, &args).await?.reply)?;
-        self.record_member_renewal(sent_at, timing.ttl);
+        *self.member_renewal.lock() = Some((sent_at, timing.ttl));
         let entry = KeyValue { value, version: revision, lease: self.lease.clone() };
         self.own_writes.remember(&name, entry);
         Ok(())

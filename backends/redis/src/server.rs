@@ -204,8 +204,7 @@ impl Servers {
         let mut connection = transport.map_err(|error| self.classify_error(&error, false))?;
         let info = redis::cmd("INFO").query_async::<String>(&mut connection).await;
         let server = ServerInfo::parse(&info.map_err(|error| self.classify_error(&error, false))?);
-        let unusable =
-            |why| Err(RequestError::Final(DcsError::NotRetriable { store: self.store(), why }));
+        let unusable = |why| Err(RequestError::Final(DcsError::not_retriable(self.store(), why)));
         if server.is_cluster {
             return unusable(
                 "Redis Cluster is not supported; name a server with cluster-enabled no, or its Sentinels".to_owned(),

@@ -34,7 +34,7 @@ pub struct RedisStore {
     pub(crate) own_writes: OwnWrites<String>,
     timing: Mutex<Timing>,
     /// Time of the member record's last renewal, and its ttl in seconds.
-    member: Mutex<Option<(Millis, u32)>>,
+    pub(crate) member_renewal: Mutex<Option<(Millis, u32)>>,
     calls: AtomicU64,
 }
 
@@ -54,19 +54,6 @@ impl RedisStore {
     /// Returns a name that no other call of any member has.
     pub(crate) fn unique_call_id(&self) -> String {
         format!("{}-{}", self.lease, self.calls.fetch_add(1, Ordering::Relaxed))
-    }
-
-    pub(crate) fn last_member_renewal(&self) -> Option<(Millis, u32)> {
-        *self.member.lock()
-    }
-
-    /// Makes the next call write the member record again, whatever is known about it.
-    pub(crate) fn forget_member_renewal(&self) {
-        *self.member.lock() = None;
-    }
-
-    pub(crate) fn record_member_renewal(&self, sent_at: Millis, ttl: u32) {
-        *self.member.lock() = Some((sent_at, ttl));
     }
 
     /// Notes a write of the key `name`, and returns its revision. Any other reply is a conflict.
@@ -123,7 +110,7 @@ pub fn open(config: RedisSection, scope: Scope, me: MemberName, timing: Timing) 
         held_until: AtomicU64::new(0),
         leader_revision: AtomicI64::new(0),
         timing: Mutex::new(timing),
-        member: Mutex::new(None),
+        member_renewal: Mutex::new(None),
         calls: AtomicU64::new(0),
     }))
 }

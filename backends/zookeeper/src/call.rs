@@ -85,8 +85,7 @@ impl ZooKeeperStore {
                         return Err(DcsError::Refused { store: self.sessions.store(), why });
                     }
                     ErrorKind::Permanent => {
-                        let why = error.to_string();
-                        return Err(DcsError::NotRetriable { store: self.sessions.store(), why });
+                        return Err(DcsError::not_retriable(self.sessions.store(), error));
                     }
                     ErrorKind::Retry => last = error.to_string(),
                 },

@@ -54,34 +54,27 @@ impl ZooKeeperStore {
         is_retry: bool,
     ) -> Result<Option<i32>, Error> {
         let path = self.path(name);
+        let set = |version| session.client.set_data(&path, value.as_bytes(), version);
+        let create = || self.create_node(session, name, value, CreateMode::Persistent);
         for _ in 0..MAX_ATTEMPTS {
             match expect {
                 Expect::Anything => {
-                    match session.client.set_data(&path, value.as_bytes(), None).await {
+                    match set(None).await {
                         Ok(stat) => return Ok(Some(stat.version)),
                         Err(Error::NoNode) => {}
                         Err(error) => return Err(error),
                     }
-                    let created =
-                        self.create_node(session, name, value, CreateMode::Persistent).await?;
-                    if created.is_some() {
-                        return Ok(created);
+                    if let Some(created) = create().await? {
+                        return Ok(Some(created));
                     }
                 }
                 Expect::Absent => {
-                    let created =
-                        self.create_node(session, name, value, CreateMode::Persistent).await?;
-                    if created.is_some() {
-                        return Ok(created);
+                    if let Some(created) = create().await? {
+                        return Ok(Some(created));
                     }
                     match self.read_node(session, name).await? {
                         Some((stored, stat)) if is_deleted(name, &stored) => {
-                            let version_to_replace = Some(stat.version);
-                            match session
-                                .client
-                                .set_data(&path, value.as_bytes(), version_to_replace)
-                                .await
-                            {
+                            match set(Some(stat.version)).await {
                                 Ok(stat) => return Ok(Some(stat.version)),
                                 Err(Error::BadVersion | Error::NoNode) => {}
                                 Err(error) => return Err(error),
@@ -100,11 +93,7 @@ impl ZooKeeperStore {
                     let Ok(expected_version) = i32::try_from(expected_version) else {
                         return Ok(None);
                     };
-                    match session
-                        .client
-                        .set_data(&path, value.as_bytes(), Some(expected_version))
-                        .await
-                    {
+                    match set(Some(expected_version)).await {
                         Ok(stat) => return Ok(Some(stat.version)),
                         Err(Error::NoNode) => return Ok(None),
                         Err(Error::BadVersion) if is_retry => {}

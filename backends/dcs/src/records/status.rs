@@ -86,48 +86,30 @@ impl Status {
             Some(Value::String(inner)) => serde_json::from_str(inner).ok(),
             other => other.cloned(),
         };
-        match serde_json::from_str::<Value>(text) {
+        let map = match serde_json::from_str(text) {
+            Ok(Value::Object(map)) => map,
             Ok(Value::Number(number)) => {
-                Self { optime: Lsn(number.as_u64().unwrap_or(0)), ..Self::default() }
+                return Self { optime: Lsn(number.as_u64().unwrap_or(0)), ..Self::default() };
             }
-            Ok(Value::Object(map)) => {
-                let optime = match map.get("optime") {
-                    Some(Value::Number(number)) => number.as_u64().unwrap_or(0),
-                    Some(Value::String(text)) => text.parse().unwrap_or(0),
-                    _ => 0,
-                };
-                let slots = match unpack(map.get("slots")) {
-                    Some(Value::Object(slots)) => slots
-                        .iter()
-                        .filter_map(|(name, lsn)| Some((name.clone(), Lsn(lsn.as_u64()?))))
-                        .collect(),
-                    _ => BTreeMap::new(),
-                };
-                let retain_slots = match unpack(map.get("retain_slots")) {
-                    Some(Value::Array(names)) => {
-                        names.iter().filter_map(Value::as_str).map(str::to_owned).collect()
-                    }
-                    _ => Vec::new(),
-                };
-                let current_site = map.get("current_site").and_then(Value::as_str);
-                let current_site = current_site.filter(|site| !site.is_empty()).map(str::to_owned);
-                let lsn = |key| unpack(map.get(key)).and_then(|lsn| lsn.as_u64()).map(Lsn);
-                let synchronous_commits =
-                    map.get("synchronous_commits").and_then(|it| Deserialize::deserialize(it).ok());
-                let reservation =
-                    unpack(map.get("reservation")).and_then(|it| serde_json::from_value(it).ok());
-                Self {
-                    optime: Lsn(optime),
-                    slots,
-                    retain_slots,
-                    current_site,
-                    archived: lsn("archived"),
-                    synchronous_commits,
-                    reservation,
-                    stopped_at: lsn("stopped_at"),
-                }
-            }
-            _ => Self::default(),
+            _ => return Self::default(),
+        };
+        let field = |key| unpack(map.get(key)).unwrap_or_default();
+        let (slots, retain_slots) = (field("slots"), field("retain_slots"));
+        let slots = slots.as_object().into_iter().flatten();
+        let retain_slots = retain_slots.as_array().into_iter().flatten();
+        let site = map.get("current_site").and_then(Value::as_str);
+        let commits = map.get("synchronous_commits");
+        Self {
+            optime: Lsn(super::number_or_zero(map.get("optime"))),
+            slots: slots
+                .filter_map(|(name, lsn)| Some((name.clone(), Lsn(lsn.as_u64()?))))
+                .collect(),
+            retain_slots: retain_slots.filter_map(Value::as_str).map(str::to_owned).collect(),
+            current_site: site.filter(|site| !site.is_empty()).map(str::to_owned),
+            archived: field("archived").as_u64().map(Lsn),
+            synchronous_commits: commits.and_then(|it| Deserialize::deserialize(it).ok()),
+            reservation: serde_json::from_value(field("reservation")).ok(),
+            stopped_at: field("stopped_at").as_u64().map(Lsn),
         }
     }
 

@@ -24,11 +24,7 @@ impl SyncState {
             .and_then(Value::as_str)
             .filter(|name| !name.is_empty())
             .map(MemberName::from);
-        let quorum = match map.get("quorum") {
-            Some(Value::Number(number)) => number.as_u64().unwrap_or(0),
-            Some(Value::String(text)) => text.parse().unwrap_or(0),
-            _ => 0,
-        };
+
         let voters = map
             .get("sync_standby")
             .and_then(Value::as_str)
@@ -38,7 +34,7 @@ impl SyncState {
             .filter(|name| !name.is_empty())
             .map(MemberName::from)
             .collect();
-        let quorum = if leader.is_some() { quorum } else { 0 };
+        let quorum = if leader.is_some() { super::number_or_zero(map.get("quorum")) } else { 0 };
         Self { leader, quorum, voters }
     }
 
