@@ -203,6 +203,14 @@ pub fn write(
     write_with_mode(file, text, force, owner, 0o600)
 }
 
+/// Replaces or creates a file that every user can read.
+///
+/// # Errors
+/// As for [`write()`].
+pub fn replace_public(file: &Path, text: &str, owner: Option<(u32, u32)>) -> anyhow::Result<()> {
+    write_with_mode(file, text, true, owner, 0o644)
+}
+
 /// Like [`write()`], for a file with this mode. Root writes with the rights of the directory's owner, who could otherwise
 /// lead it elsewhere with a symbolic link.
 ///

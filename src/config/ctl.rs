@@ -82,10 +82,8 @@ pub fn load_ctl(
 /// Replaces the DCS sections by the one of the URL. Its certificates and other options stay if the
 /// configuration has a section of the same name.
 fn replace_stores(values: &mut Map<String, Value>, url: &DcsUrl) {
-    let mut section = match values.get(url.section) {
-        Some(Value::Object(section)) => section.clone(),
-        _ => Map::new(),
-    };
+    let mut section =
+        values.get(url.section).and_then(Value::as_object).cloned().unwrap_or_default();
     for key in ADDRESS_KEYS {
         section.shift_remove(key);
     }

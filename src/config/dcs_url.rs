@@ -94,13 +94,8 @@ impl DcsUrl {
                 }
             })
             .collect();
-        let (user, password) = match login {
-            Some(login) => {
-                let (user, password) = login.split_once(':').unwrap_or((login, ""));
-                (decoded(user), decoded(password))
-            }
-            None => (String::new(), String::new()),
-        };
+        let login = login.unwrap_or_default();
+        let (user, password) = login.split_once(':').unwrap_or((login, ""));
         let mut keys = Map::new();
         match section {
             "raft" => {
@@ -121,7 +116,7 @@ impl DcsUrl {
         if name == "rediss" {
             keys.insert("use_ssl".into(), true.into());
         }
-        for (key, value) in [("username", &user), ("password", &password)] {
+        for (key, value) in [("username", decoded(user)), ("password", decoded(password))] {
             // Consul knows tokens only, and the embedded store one password for all.
             let key = match (section, key) {
                 ("consul", "password") => "token",
@@ -129,7 +124,7 @@ impl DcsUrl {
                 (_, key) => key,
             };
             if !value.is_empty() {
-                keys.insert(key.into(), value.as_str().into());
+                keys.insert(key.into(), value.into());
             }
         }
         let namespace = path.trim_matches('/');

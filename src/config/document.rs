@@ -36,16 +36,8 @@ impl Origins {
 
     /// The origin of this path, or of the nearest path that contains it.
     pub fn of(&self, path: &str) -> Option<Origin> {
-        let mut path = path;
-        loop {
-            if let Some(origin) = self.known.get(path) {
-                return Some(origin.clone());
-            }
-            match path.rsplit_once('.') {
-                Some((parent, _)) => path = parent,
-                None => return self.otherwise.clone(),
-            }
-        }
+        let mut parents = std::iter::successors(Some(path), |it| Some(it.rsplit_once('.')?.0));
+        parents.find_map(|path| self.known.get(path)).or(self.otherwise.as_ref()).cloned()
     }
 
     /// Returns the file of a `*_file` key, if the value at this path was read from one. No other value has a whole

@@ -95,16 +95,15 @@ impl ClientParameters {
     /// As there.
     pub fn read_with(environment: &Environment, conninfo: &Conninfo) -> Result<Self, String> {
         let env_value = |name: &str| environment.get(name).filter(|value| !value.is_empty());
-        let home = env_value("HOME").map(PathBuf::from);
+        let file_or_own = |named: Option<&String>, own: &str| {
+            named.map(PathBuf::from).or_else(|| Some(Path::new(env_value("HOME")?).join(own)))
+        };
         let mut values: BTreeMap<String, String> = VARIABLES
             .iter()
             .filter_map(|(variable, key)| Some(((*key).to_owned(), env_value(variable)?.clone())))
             .collect();
         if let Some(service) = conninfo.0.get("service").or_else(|| env_value("PGSERVICE")) {
-            let user_file = match env_value("PGSERVICEFILE") {
-                Some(file) => Some(PathBuf::from(file)),
-                None => home.as_ref().map(|home| home.join(".pg_service.conf")),
-            };
+            let user_file = file_or_own(env_value("PGSERVICEFILE"), ".pg_service.conf");
             let directories = env_value("PGSYSCONFDIR").map(String::as_str).into_iter();
             let directories = directories.chain(SERVICE_DIRECTORIES);
             let system_files =
@@ -127,10 +126,7 @@ impl ClientParameters {
                 ));
             }
         }
-        let passfile = match values.get("passfile") {
-            Some(file) => Some(PathBuf::from(file)),
-            None => home.map(|home| home.join(".pgpass")),
-        };
+        let passfile = file_or_own(values.get("passfile"), ".pgpass");
         Ok(Self { values, passfile })
     }
 

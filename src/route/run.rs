@@ -223,29 +223,13 @@ struct Driver<S> {
 impl Drivers {
     /// Starts the drivers of new sections, and starts those of changed ones again.
     async fn apply(&mut self, settings: &RouterSettings) {
-        if self.haproxy.as_ref().map(|driver| &driver.settings) != settings.haproxy.as_ref() {
-            stop_driver(&mut self.haproxy).await;
-            self.haproxy = settings.haproxy.clone().map(|section| {
-                let status = self.status.clone();
-                Driver::start(section, |section, shutdown| {
-                    haproxy::drive(section, status, shutdown)
-                })
-            });
-        }
-        if self.pgbouncer.as_ref().map(|driver| &driver.settings) != settings.pgbouncer.as_ref() {
-            stop_driver(&mut self.pgbouncer).await;
-            self.pgbouncer = settings.pgbouncer.clone().map(|section| {
-                let (status, paused) = (self.status.clone(), self.paused.clone());
-                Driver::start(section, |section, shutdown| {
-                    pgbouncer::drive(section, status, paused, shutdown)
-                })
-            });
-        }
-        let floating = settings.floating();
-        if self.floating.as_ref().map(|driver| &driver.settings) != floating.as_ref() {
-            stop_driver(&mut self.floating).await;
-            self.floating = floating.map(|section| Driver::start(section, floating_address::drive));
-        }
+        let (status, paused) = (&self.status, &self.paused);
+        let haproxy = |section, shutdown| haproxy::drive(section, status.clone(), shutdown);
+        let pgbouncer =
+            |section, shutdown| pgbouncer::drive(section, status.clone(), paused.clone(), shutdown);
+        update_driver(&mut self.haproxy, settings.haproxy.clone(), haproxy).await;
+        update_driver(&mut self.pgbouncer, settings.pgbouncer.clone(), pgbouncer).await;
+        update_driver(&mut self.floating, settings.floating(), floating_address::drive).await;
     }
 
     /// Completes when a driver ends by itself, and returns what it drove.
@@ -266,15 +250,20 @@ impl Drivers {
     }
 }
 
-impl<S: Clone> Driver<S> {
-    fn start<F>(settings: S, drive: impl FnOnce(S, watch::Receiver<bool>) -> F) -> Self
-    where
-        F: Future<Output = ()> + Send + 'static,
-    {
-        let (shutdown, shutdown_receiver) = watch::channel(false);
-        let task = hathi_tasks::spawn(drive(settings.clone(), shutdown_receiver));
-        Self { settings, shutdown, task }
+/// Starts, replaces or stops a driver, unless it runs with the wanted settings.
+async fn update_driver<S: Clone + PartialEq, F: Future<Output = ()> + Send + 'static>(
+    driver: &mut Option<Driver<S>>,
+    wanted: Option<S>,
+    drive: impl FnOnce(S, watch::Receiver<bool>) -> F,
+) {
+    if driver.as_ref().map(|driver| &driver.settings) == wanted.as_ref() {
+        return;
     }
+    stop_driver(driver).await;
+    let Some(settings) = wanted else { return };
+    let (shutdown, shutdown_receiver) = watch::channel(false);
+    let task = hathi_tasks::spawn(drive(settings.clone(), shutdown_receiver));
+    *driver = Some(Driver { settings, shutdown, task });
 }
 
 async fn wait_for_exit<S>(driver: &mut Option<Driver<S>>) {

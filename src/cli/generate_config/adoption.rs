@@ -205,17 +205,16 @@ impl Adoption {
             "data_dir": server.data_dir,
             "bin_dir": server.bin_dir,
         });
-        let (directory, base_name) = self.config_dir_and_base_name();
-        match (&directory, &base_name) {
-            (Some(directory), Some(base_name)) => {
-                if *directory != server.data_dir {
+        match self.config_dir_and_base_name() {
+            Some((directory, base_name)) => {
+                if directory != server.data_dir {
                     section["config_dir"] = json!(directory);
                 }
                 if base_name != "postgresql" {
                     section["config_base_name"] = json!(base_name);
                 }
             }
-            _ => section["custom_conf"] = json!(server.config_file),
+            None => section["custom_conf"] = json!(server.config_file),
         }
         if self.by_socket {
             section["use_unix_socket"] = true.into();
@@ -227,16 +226,14 @@ impl Adoption {
     }
 
     /// Returns directory and name of postgresql.conf, if the agent can write a file of that name.
-    fn config_dir_and_base_name(&self) -> (Option<PathBuf>, Option<String>) {
+    fn config_dir_and_base_name(&self) -> Option<(&Path, &str)> {
         let file = &self.server.config_file;
-        let name = file.file_name().and_then(|name| name.to_str()?.strip_suffix(".conf"));
-        (file.parent().map(Path::to_owned).filter(|_| name.is_some()), name.map(str::to_owned))
+        file.parent().zip(file.file_name()?.to_str()?.strip_suffix(".conf"))
     }
 
     /// True if this file is where the agent writes pg_hba.conf or pg_ident.conf.
     fn is_managed(&self, file: &Path) -> bool {
-        let directory = self.config_dir_and_base_name().0;
-        let directory = directory.as_deref().unwrap_or(&self.server.data_dir);
+        let directory = self.config_dir_and_base_name().map_or(&*self.server.data_dir, |it| it.0);
         ["pg_hba.conf", "pg_ident.conf"].iter().any(|name| directory.join(name) == file)
     }
 
@@ -457,8 +454,7 @@ fn yaml_scalar(value: &str) -> Value {
 
 fn login(login: &Login) -> Value {
     let mut section = Map::new();
-    let username = login.username.clone();
-    section.insert("username".into(), username.unwrap_or_else(|| "postgres".to_owned()).into());
+    section.insert("username".into(), login.username.as_deref().unwrap_or("postgres").into());
     if let Some(password) = &login.password {
         section.insert("password".into(), password.clone().into());
     }

@@ -50,13 +50,7 @@ fn write_certificates(
     owner: Option<(u32, u32)>,
 ) -> anyhow::Result<()> {
     let authority = Authority::derive(secret, &plan.cluster)?;
-    configuration_file::write_with_mode(
-        &files.authority,
-        &authority.certificate()?,
-        true,
-        owner,
-        0o644,
-    )?;
+    configuration_file::replace_public(&files.authority, &authority.certificate()?, owner)?;
     configuration_file::write(
         &files.node,
         &authority.issue(&plan.certificate_hosts(), DEFAULT_DAYS, &plan.chain)?,

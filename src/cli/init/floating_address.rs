@@ -101,13 +101,8 @@ impl Agent {
     /// Writes the router's file beside that of the node. It is not given to the agent's user, who must not choose what
     /// the router does with its capabilities.
     pub fn write_router_file(&self, node_file: &Path, address: IpAddr) -> anyhow::Result<()> {
-        configuration_file::write_with_mode(
-            &router_file(node_file),
-            &self.router_text(node_file, address)?,
-            true,
-            None,
-            0o644,
-        )
+        let text = self.router_text(node_file, address)?;
+        configuration_file::replace_public(&router_file(node_file), &text, None)
     }
 
     pub fn router_text(&self, node_file: &Path, address: IpAddr) -> anyhow::Result<String> {

@@ -14,9 +14,7 @@ pub struct PauseRecord {
 
 /// The file beside that of the databases.
 fn path(databases_file: &Path) -> PathBuf {
-    let mut name = databases_file.as_os_str().to_owned();
-    name.push(".pause");
-    name.into()
+    databases_file.with_added_extension("pause")
 }
 
 impl PauseRecord {

@@ -35,7 +35,7 @@ pub enum Choice {
 pub async fn run(args: &InitArgs, choice: Choice) -> anyhow::Result<()> {
     ensure!(
         owner::is_root() && Path::new("/run/systemd/system").is_dir() && args.file.is_none(),
-        "--balancer needs root, systemd, and no --file; docs/router.md shows how to run the router without them"
+        "--balancer needs root, systemd, and no --file; docs/clients.md#your-own-balancer shows how to run the router without them"
     );
     let balancer = match choice {
         Choice::Haproxy => Balancer::Haproxy,
@@ -215,13 +215,7 @@ fn install(
                     let mode = if *path == installation.authority() { 0o644 } else { 0o640 };
                     configuration_file::write_with_mode(path, text, true, owner, mode)?;
                 }
-                configuration_file::write_with_mode(
-                    &unit_file(service),
-                    &service.unit,
-                    true,
-                    None,
-                    0o644,
-                )?;
+                configuration_file::replace_public(&unit_file(service), &service.unit, None)?;
             }
             systemctl(&["daemon-reload"])
         })?;
