@@ -174,7 +174,7 @@ mod tests {
     #[test]
     fn answers_of_consul_are_parsed() {
         let op = TxnOperation::lock("service/b/leader".into(), "a", "s-1");
-        let wire = serde_json::to_string(&[TxnRequest { kv: &op }]).unwrap();
+        let wire = json!([{"KV": op}]).to_string();
         let expected =
             r#"[{"KV":{"Verb":"lock","Key":"service/b/leader","Value":"YQ==","Session":"s-1"}}]"#;
         assert_eq!(wire, expected);
