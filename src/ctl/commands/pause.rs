@@ -1,6 +1,6 @@
 //! Pauses and resumes the management of a cluster.
 
-use crate::connection::{Cluster, Context, FORCED_CONFIG, MemberError};
+use crate::connection::{Cluster, Context, MemberError};
 use crate::model::cluster_health::vanished_names;
 use crate::model::{dynamic_settings, groups};
 use crate::operations::wait::{StoreFailure, Wait};
@@ -62,11 +62,11 @@ pub async fn run(
         ));
     }
     let document = json!({ "pause": if pause { Value::Bool(true) } else { Value::Null } });
-    let (path, mut may_have_acted) = (if is_aware { FORCED_CONFIG } else { "config" }, false);
+    let mut may_have_acted = false;
     for member in selection::leader_first(&view) {
         // A frozen member would carry the change out when it wakes, perhaps after the opposite one.
         let answer = match context.members.send(member, Method::GET, "config", None).await {
-            Ok(_) => context.members.send(member, Method::PATCH, path, Some(&document)).await,
+            Ok(_) => context.members.send(member, Method::PATCH, "config", Some(&document)).await,
             Err(error) => Err(MemberError { may_have_acted: false, ..error }),
         };
         match answer {
@@ -115,7 +115,7 @@ async fn check_resume(context: &Context<'_>, view: &ClusterView) -> Result<(), C
         None => Ok(()),
         Some(Member { name, .. }) => Err(CtlError::refused(format!(
             "{name} runs as a primary beside the leader {leader}, and its commits may be removed when the pause ends; stop \
-             it and save its data first (runbook: docs/runbooks/two-timelines.md), or give --yes-i-am-aware"
+             it and save its data first (runbook: docs/problems.md#two-timelines), or give --yes-i-am-aware"
         ))),
     }
 }
