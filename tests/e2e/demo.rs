@@ -1,4 +1,4 @@
-//! `hathi demo --json` as a program uses it: read the document, cause failures, end it.
+//! `hathi demo` as a newcomer uses it in a terminal, and `--json` as a program uses it.
 
 use hathi_test_support::process::{alive, belonging_to, none_belongs_to, signal_pid};
 use hathi_test_support::wait::PATIENCE;
@@ -119,9 +119,13 @@ async fn the_demo_cluster_recovers_from_failures() {
     });
     armed.await.unwrap_or_else(|e| panic!("{e}"));
 
-    // The demo itself suggests this failure. Its primary_start_timeout is 0, so another member takes over.
+    // A primary that hangs is replaced, and its agent stays.
     let old = demo.members().iter().find(|m| m["name"] == first.as_str()).expect("it").clone();
-    signal_pid(number(&old["postmaster_pid"]), Signal::KILL);
+    let postmaster = number(&old["postmaster_pid"]);
+    signal_pid(postmaster, Signal::STOP);
+    for child in hathi_process::children(postmaster.cast_signed()) {
+        hathi_process::kill(child, Signal::STOP);
+    }
     let taken = wait::until("another leads", || async {
         let now = leader(&demo).await?;
         if now == first { Err(format!("{now} still leads")) } else { Ok(()) }
@@ -153,6 +157,63 @@ async fn the_demo_cluster_recovers_from_failures() {
     assert!(status.success(), "{status}");
     none_belongs_to(demo.directory()).await.expect("nothing goes on");
     assert!(!demo.directory().exists(), "its directory is still there");
+}
+
+/// A tmux server with the demo in 80 columns and 24 lines. Its end stops the demo by SIGHUP.
+struct Terminal(tempfile::TempDir);
+
+impl Terminal {
+    fn tmux(&self, arguments: &[&str]) -> String {
+        let mut command = Command::new("tmux");
+        command.args(["-u", "-f", "/dev/null", "-S"]).arg(self.0.path().join("socket"));
+        let output = command.args(arguments).output().expect("tmux (scripts/setup installs it)");
+        String::from_utf8_lossy(&output.stdout).into_owned()
+    }
+
+    /// Waits for a screen that `find` accepts. It gets the words with one space between them.
+    async fn finds<T>(&self, what: &str, find: impl Fn(&str) -> Option<T>) -> T {
+        let found = wait::until(what, || async {
+            let screen = self.tmux(&["capture-pane", "-p"]);
+            find(&Vec::from_iter(screen.split_whitespace()).join(" ")).ok_or(screen)
+        });
+        found.await.unwrap_or_else(|e| panic!("{e}"))
+    }
+}
+
+impl Drop for Terminal {
+    fn drop(&mut self) {
+        self.tmux(&["kill-server"]);
+    }
+}
+
+#[tokio::test]
+async fn a_key_hangs_or_kills_the_primary_and_the_events_tell_of_it() {
+    let terminal = Terminal(tempfile::tempdir().expect("a directory"));
+    let start = ["new-session", "-dP", "-F", "#{pane_pid}", "-x", "80", "-y", "24"];
+    let pid = terminal.tmux(&[&start[..], &[crate::hathi(), "demo"]].concat());
+    for key in ["h", "k"] {
+        let leader = |screen: &str| {
+            let before = screen.split_once(" leads, all others stream fast failover armed")?.0;
+            before.rsplit(' ').next().map(str::to_owned)
+        };
+        let old = terminal.finds("a whole cluster", leader).await;
+        terminal.tmux(&["send-keys", key]);
+        let is_told = |screen: &str| {
+            // The newest entry comes first, and begins with its time.
+            let entries = screen.split_once("hathi ctl events ")?.1;
+            let (newest, rest) = entries.split_once(" took over; writes stopped for ")?;
+            let (newest, successor) = newest.rsplit_once("; ")?;
+            let is_whole = rest.split_once("; ")?.1.starts_with("no confirmed commit was lost");
+            (newest.contains(&old) && successor != old && is_whole).then_some(())
+        };
+        terminal.finds("the event of the failover", is_told).await;
+    }
+    terminal.tmux(&["send-keys", "q"]);
+    let pid = pid.trim().parse().expect("the pid of the demo");
+    let ended = wait::until("the end of the demo", || async {
+        if alive(pid) { Err("it runs".to_owned()) } else { Ok(()) }
+    });
+    ended.await.unwrap_or_else(|e| panic!("{e}"));
 }
 
 #[test]

@@ -36,13 +36,9 @@ impl NodePlan {
         self.dir.join("data")
     }
 
-    /// Returns the pid in postmaster.pid, if a process has it.
+    /// Returns the pid of the postmaster, if it lives.
     pub fn postmaster(&self) -> Option<u32> {
-        let text = std::fs::read_to_string(self.data().join("postmaster.pid")).ok()?;
-        let pid: u32 = text.lines().next()?.trim().parse().ok()?;
-        let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-        // A zombie is no server.
-        (!stat.rsplit(") ").next()?.starts_with('Z')).then_some(pid)
+        hathi_process::find(&self.data()).map(|id| id.pid.cast_unsigned())
     }
 }
 
@@ -193,9 +189,7 @@ impl ClusterLayout {
             "scope: {SCOPE}\nname: {name}\n\nrestapi:\n  listen: 127.0.0.1:{rest}\n  \
              connect_address: 127.0.0.1:{rest}\n\n{store}\nbootstrap:\n  dcs:\n    ttl: 10\n    \
              loop_wait: 2\n    retry_timeout: 3\n    maximum_lag_on_failover: 1048576\n    \
-             # another node takes over at once when the primary's PostgreSQL crashes\n    \
-             primary_start_timeout: 0\n    \
-             # each commit waits for one standby, and a dead machine is replaced before the ttl ends\n    \
+             # each commit waits for one standby, and a dead or hung primary is replaced before the ttl ends\n    \
              synchronous_mode: quorum\n    fast_failover: 'on'\n    postgresql:\n      use_pg_rewind: true\n      \
              use_slots: true\n  initdb:\n  - encoding: UTF8\n  - locale: C.UTF-8\n  \
              - data-checksums\n\npostgresql:\n  listen: 127.0.0.1:{pg}\n  \

@@ -16,7 +16,10 @@ pub async fn run(
 ) -> anyhow::Result<()> {
     let mut was_ready = false;
     loop {
-        for event in watch.observe(supervisor).await {
+        let known = watch.interruptions.clone();
+        let steps = watch.observe(supervisor).await;
+        let news = watch.interruptions.iter().rev().filter(|it| !known.contains(it));
+        for event in steps.iter().chain(news) {
             writeln!(stdout(), "{} {}", event.at, event.what)?;
         }
         if !was_ready && watch.status.is_ready() {

@@ -30,6 +30,15 @@ struct SupervisedAgent {
     state: AgentProcess,
 }
 
+/// What a key does to the primary.
+#[derive(Clone, Copy, Debug)]
+pub enum Failure {
+    /// The agent and PostgreSQL end at once, as with their machine.
+    Death,
+    /// PostgreSQL keeps its connections, and answers nothing.
+    Hang,
+}
+
 /// The agents of all nodes.
 #[derive(Debug)]
 pub struct Supervisor {
@@ -68,6 +77,18 @@ impl Supervisor {
             AgentProcess::Running(child) => Some(child.id()),
             AgentProcess::Down { .. } => None,
         })
+    }
+
+    /// Makes a node fail. Nobody needs to repair it: a dead agent is started again, and an agent kills a server that
+    /// hangs.
+    pub fn strike(&self, node: &NodePlan, failure: Failure) {
+        match failure {
+            Failure::Death => {
+                self.pid(&node.name).into_iter().for_each(|pid| signal(pid, Signal::KILL));
+                signal_server(node, Signal::KILL);
+            }
+            Failure::Hang => signal_server(node, Signal::STOP),
+        }
     }
 
     /// Detects agents that ended, and restarts those whose waiting time is over. Returns a line per change.
@@ -111,6 +132,7 @@ impl Supervisor {
     /// Names the nodes that had to be killed.
     pub async fn stop(&mut self, layout: &ClusterLayout) -> anyhow::Result<()> {
         for agent in &self.agents {
+            signal_server(&agent.node, Signal::CONT);
             if let AgentProcess::Running(child) = &agent.state {
                 signal(child.id(), Signal::CONT);
                 signal(child.id(), Signal::TERM);
@@ -174,6 +196,16 @@ fn signal(pid: u32, signal: Signal) {
         // A process that is gone already needs no signal.
         let _ = kill_process(pid, signal);
     }
+}
+
+/// Signals the postmaster of a node, and each of its children.
+fn signal_server(node: &NodePlan, which: Signal) {
+    let Some(postmaster) = node.postmaster() else { return };
+    // A stopped postmaster starts no further child, and keeps the others as its own.
+    signal(postmaster, Signal::STOP);
+    let children = hathi_process::children(postmaster.cast_signed());
+    children.into_iter().for_each(|child| hathi_process::kill(child, which));
+    signal(postmaster, which);
 }
 
 fn describe_exit(status: ExitStatus) -> String {

@@ -1,18 +1,18 @@
-//! The live view: the leader, the last events, and commands to try. It only draws; the data comes
-//! from `watch`.
+//! The live view: the members, the last events, commands to try, and keys that make the primary
+//! fail. The data comes from `watch`.
 
 use super::EndSignals;
 use super::watch::{ClusterWatch, HistoryEvent, POLL_INTERVAL};
 use crate::cli::demo::cluster_status::{ClusterStatus, MemberStatus};
 use crate::cli::demo::layout::{ClusterLayout, NodePlan, SUPERUSER};
-use crate::cli::demo::supervisor::Supervisor;
+use crate::cli::demo::supervisor::{Failure, Supervisor};
 use anyhow::Context;
 use ratatui::Frame;
 use ratatui::crossterm::event::{self, Event as Input, KeyCode, KeyEventKind, KeyModifiers};
 use ratatui::layout::{Constraint, Layout, Rect};
 use ratatui::style::{Color, Modifier, Style, Stylize};
 use ratatui::text::Line;
-use ratatui::widgets::{Block, Borders, Paragraph, Row, Table};
+use ratatui::widgets::{Block, Borders, Paragraph, Row, Table, Wrap};
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -23,7 +23,9 @@ use tokio::sync::mpsc;
 const MAX_EVENTS: usize = 200;
 /// Height of the commands to try, with their title; constant, so that nothing moves while there is
 /// no leader.
-const COMMANDS_HEIGHT: u16 = 8;
+const COMMANDS_HEIGHT: u16 = 6;
+/// Height of the interruptions with their title: two entries of two lines.
+const INTERRUPTIONS_HEIGHT: u16 = 5;
 
 /// Runs until q, Ctrl-C or a signal; restores the terminal in any case.
 ///
@@ -49,7 +51,11 @@ pub async fn run(
         }
         tokio::select! {
             () = signals.received() => break Ok(()),
-            key = keys.recv() => if key.is_none() { break Ok(()) },
+            key = keys.recv() => match (key, watch.leader()) {
+                (None, _) => break Ok(()),
+                (Some(Some(failure)), Some(leader)) => supervisor.strike(leader, failure),
+                (Some(_), _) => {}
+            },
             () = tokio::time::sleep(POLL_INTERVAL) => {}
         }
     };
@@ -61,8 +67,9 @@ pub async fn run(
 /// Reads the keyboard on a thread of its own: reading blocks. It ends within a tenth of a second
 /// after `is_over`.
 ///
-/// A message asks for a redraw. The channel closes when the user quits or the terminal fails.
-fn spawn_key_reader(is_over: Arc<AtomicBool>) -> mpsc::Receiver<()> {
+/// A message asks for a redraw, and perhaps for a failure. The channel closes when the user quits or the terminal
+/// fails.
+fn spawn_key_reader(is_over: Arc<AtomicBool>) -> mpsc::Receiver<Option<Failure>> {
     let (sender, receiver) = mpsc::channel(8);
     std::thread::spawn(move || {
         while !is_over.load(Ordering::Relaxed) {
@@ -73,9 +80,17 @@ fn spawn_key_reader(is_over: Arc<AtomicBool>) -> mpsc::Receiver<()> {
                 Ok(Some(Input::Key(key))) if key.kind != KeyEventKind::Release => {
                     let control_c = key.code == KeyCode::Char('c')
                         && key.modifiers.contains(KeyModifiers::CONTROL);
-                    control_c || matches!(key.code, KeyCode::Char('q') | KeyCode::Esc)
+                    let failure = match key.code {
+                        _ if !key.modifiers.is_empty() => None,
+                        KeyCode::Char('k') => Some(Failure::Death),
+                        KeyCode::Char('h') => Some(Failure::Hang),
+                        _ => None,
+                    };
+                    control_c
+                        || matches!(key.code, KeyCode::Char('q') | KeyCode::Esc)
+                        || sender.blocking_send(failure).is_err()
                 }
-                Ok(Some(_)) => sender.blocking_send(()).is_err(),
+                Ok(Some(_)) => sender.blocking_send(None).is_err(),
                 Err(_) => true,
             };
             if has_ended {
@@ -93,18 +108,19 @@ fn draw(
     events: &VecDeque<HistoryEvent>,
 ) {
     let status = &watch.status;
-    let commands = suggested_commands(layout, status);
+    let commands = suggested_commands(layout, watch);
     let members = layout.nodes.len() as u16 + 2;
-    let [head, client, table, history, commands_area, foot] = Layout::vertical([
+    let [head, client, table, interruptions, history, commands_area, foot] = Layout::vertical([
         Constraint::Length(1),
         Constraint::Length(layout.balancer.is_some().into()),
         Constraint::Length(members),
+        Constraint::Length(INTERRUPTIONS_HEIGHT),
         Constraint::Min(4),
         Constraint::Length(COMMANDS_HEIGHT),
         Constraint::Length(1),
     ])
     .areas(frame.area());
-    draw_head(frame, head, layout, status);
+    draw_head(frame, head, layout, watch);
     if let Some(balancer) = &layout.balancer {
         let (port, writes, errors) =
             (balancer.port, watch.writer_status.writes, watch.writer_status.errors);
@@ -114,28 +130,32 @@ fn draw(
         frame.render_widget(Paragraph::new(line), client);
     }
     draw_members(frame, table, layout, status);
-    let height = history.height.saturating_sub(1) as usize;
-    let lines: Vec<Line<'_>> = events
-        .iter()
-        .take(height)
-        .map(|e| Line::from(vec![e.at.as_str().dark_gray(), " ".into(), e.what.as_str().into()]))
-        .collect();
-    frame.render_widget(Paragraph::new(lines).block(section("events")), history);
+    let entries = list(&watch.interruptions).wrap(Wrap { trim: true }).bold();
+    frame.render_widget(entries.block(section("events, as in hathi ctl events")), interruptions);
+    frame.render_widget(list(events).block(section("steps")), history);
     // No borders at the sides and no wrapping: these lines are there to be copied.
     let lines: Vec<Line<'_>> = commands.into_iter().map(Line::from).collect();
     frame.render_widget(
         Paragraph::new(lines).block(section("commands to try in another terminal")),
         commands_area,
     );
-    let help = format!("q stops the cluster   {}", layout.dir.display());
-    frame.render_widget(Paragraph::new(help.dark_gray()), foot);
+    let keys = "k kills the primary   h hangs it   q stops the cluster   ".bold();
+    frame.render_widget(Line::from(vec![keys, layout.dir.to_string_lossy().dark_gray()]), foot);
+}
+
+fn list<'a>(events: impl IntoIterator<Item = &'a HistoryEvent>) -> Paragraph<'a> {
+    let line = |event: &'a HistoryEvent| {
+        Line::from(vec![event.at.as_str().dark_gray(), " ".into(), event.what.as_str().into()])
+    };
+    Paragraph::new(Vec::from_iter(events.into_iter().map(line)))
 }
 
 fn section(title: &str) -> Block<'_> {
     Block::new().borders(Borders::TOP).title(format!(" {title} ")).border_style(Color::DarkGray)
 }
 
-fn draw_head(frame: &mut Frame<'_>, area: Rect, layout: &ClusterLayout, status: &ClusterStatus) {
+fn draw_head(frame: &mut Frame<'_>, area: Rect, layout: &ClusterLayout, watch: &ClusterWatch) {
+    let status = &watch.status;
     let summary = match status.leader() {
         Some(leader) if status.is_ready() => format!("{} leads, all others stream", leader.name),
         Some(leader) => format!("{} leads", leader.name),
@@ -146,6 +166,11 @@ fn draw_head(frame: &mut Frame<'_>, area: Rect, layout: &ClusterLayout, status: 
         "hathi demo".bold(),
         format!("   store {}   ", layout.store).into(),
         summary.fg(style),
+        if watch.is_armed {
+            "   fast failover armed".green()
+        } else {
+            "   no fast failover".yellow()
+        },
     ]);
     frame.render_widget(Paragraph::new(line), area);
 }
@@ -188,18 +213,14 @@ fn row<'a>(node: &NodePlan, member: &MemberStatus) -> Row<'a> {
 }
 
 /// Returns commands to copy, with the current pids and ports.
-fn suggested_commands(layout: &ClusterLayout, status: &ClusterStatus) -> Vec<String> {
+fn suggested_commands(layout: &ClusterLayout, watch: &ClusterWatch) -> Vec<String> {
     let mut lines = Vec::new();
-    let Some(leader) = status.leader() else { return lines };
-    let Some(node) = layout.nodes.iter().find(|n| n.name == leader.name) else { return lines };
+    let Some((leader, node)) = watch.status.leader().zip(watch.leader()) else { return lines };
     lines.push(format!(
         "psql postgresql://{SUPERUSER}:{}@127.0.0.1:{}/postgres",
         layout.password,
         layout.balancer.as_ref().map_or(node.pg_port, |balancer| balancer.port)
     ));
-    if let Some(pid) = leader.postmaster {
-        lines.push(format!("kill -9 {pid}   # {}'s PostgreSQL: another takes over", leader.name));
-    }
     if let Some(pid) = leader.agent {
         lines.push(format!(
             "kill -9 {pid}   # {}'s agent: it comes back, PostgreSQL goes on",
@@ -207,11 +228,6 @@ fn suggested_commands(layout: &ClusterLayout, status: &ClusterStatus) -> Vec<Str
         ));
         lines.push(format!(
             "kill -STOP {pid}   # frozen: its guard stops PostgreSQL in time; kill -CONT wakes it"
-        ));
-    }
-    if let Some((agent, postmaster)) = leader.agent.zip(leader.postmaster) {
-        lines.push(format!(
-            "kill -STOP {agent}; kill -9 {postmaster}   # like a dead machine: fast failover"
         ));
     }
     let ctl = format!("{} ctl --api-url 127.0.0.1:{}", layout.command, node.rest_port);

@@ -6,6 +6,7 @@ use crate::cli::demo::layout::{ClusterLayout, NodePlan};
 use crate::cli::demo::supervisor::Supervisor;
 use crate::cli::demo::writer::{self, WriterStatus};
 use hathi_dcs::Deadline;
+use hathi_model::event_log::ClusterEvent;
 use hathi_rest::client::{ClientSettings, HttpClient};
 use hathi_rest::cluster::ClusterDocument;
 use hathi_rest::status::StatusDocument;
@@ -19,9 +20,10 @@ pub const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const RESPONSE_LIMIT_MS: u64 = 800;
 /// Number of missed answers in a row after which an agent counts as silent.
 const MAX_MISSED_ANSWERS: u32 = 4;
+const TIME_FORMAT: &str = "%H:%M:%S";
 
 /// One line of history: the wall clock, and what happened.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HistoryEvent {
     pub at: String,
     pub what: String,
@@ -37,6 +39,10 @@ pub struct ClusterWatch {
     writer: Option<tokio::sync::watch::Receiver<WriterStatus>>,
     /// What the client behind HAProxy has seen, if there is one.
     pub writer_status: WriterStatus,
+    /// True if fast failover is armed. Otherwise a failure costs the lease, and a hang five minutes.
+    pub is_armed: bool,
+    /// The cluster's own entries on its interruptions, the newest first.
+    pub interruptions: Vec<HistoryEvent>,
 }
 
 impl ClusterWatch {
@@ -49,6 +55,8 @@ impl ClusterWatch {
             missed_responses: vec![0; layout.nodes.len()],
             writer: layout.balancer.as_ref().map(|balancer| writer::start(layout, balancer.port)),
             writer_status: WriterStatus::default(),
+            is_armed: false,
+            interruptions: Vec::new(),
         })
     }
 
@@ -59,7 +67,7 @@ impl ClusterWatch {
         let requests = nodes.iter().map(|n| async move {
             let (status, cluster) = tokio::join!(
                 this.get_json::<StatusDocument>(n, "/patroni"),
-                this.get_json::<ClusterDocument>(n, "/cluster")
+                this.get_json::<ClusterDocument>(n, "/cluster?slots=true")
             );
             (n, status, cluster)
         });
@@ -70,6 +78,8 @@ impl ClusterWatch {
             .filter_map(|(_, status, cluster)| Some((status.as_ref()?, cluster.as_ref()?)))
             .max_by_key(|(status, _)| status.role == "primary")
             .map(|(_, cluster)| cluster.clone());
+        let fast_failover = cluster.as_ref().and_then(|it| it.fast_failover.as_ref());
+        let is_armed = fast_failover.is_some_and(|it| it.obstacle.is_none());
         let mut members = Vec::new();
         for (i, (node, status, _)) in responses.iter().enumerate() {
             let mut member = MemberStatus {
@@ -98,7 +108,10 @@ impl ClusterWatch {
         }
         let now = ClusterStatus { members };
         events.extend(now.changes_since(&self.status));
-        self.status = now;
+        (self.status, self.is_armed) = (now, is_armed);
+        if let Some(interruptions) = self.read_interruptions().await {
+            self.interruptions = interruptions;
+        }
         if let Some(writer) = &self.writer {
             let before = std::mem::replace(&mut self.writer_status, writer.borrow().clone());
             events.extend(
@@ -106,8 +119,24 @@ impl ClusterWatch {
                     .then(|| self.writer_status.event.clone()),
             );
         }
-        let at = chrono::Local::now().format("%H:%M:%S").to_string();
+        let at = chrono::Local::now().format(TIME_FORMAT).to_string();
         events.into_iter().map(|what| HistoryEvent { at: at.clone(), what }).collect()
+    }
+
+    /// Returns the plan of the node that leads.
+    pub fn leader(&self) -> Option<&NodePlan> {
+        let name = &self.status.leader()?.name;
+        self.nodes.iter().find(|node| node.name == *name)
+    }
+
+    async fn read_interruptions(&self) -> Option<Vec<HistoryEvent>> {
+        let answering = self.missed_responses.iter().position(|missed| *missed == 0)?;
+        let all: Vec<ClusterEvent> = self.get_json(&self.nodes[answering], "/event-log").await?;
+        let line = |event: &ClusterEvent| HistoryEvent {
+            at: event.at.with_timezone(&chrono::Local).format(TIME_FORMAT).to_string(),
+            what: event.text(),
+        };
+        Some(all.iter().rev().filter(|event| event.stops_writes).map(line).collect())
     }
 
     async fn get_json<T: DeserializeOwned>(&self, node: &NodePlan, path: &str) -> Option<T> {
