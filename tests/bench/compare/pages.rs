@@ -1,24 +1,24 @@
 //! The texts that are made of the results: the parts of the pages between markers, and the list of gaps.
 
+use crate::faults::Fault;
 use crate::results::{Figures, GIVEN_UP, Outcome, Results, Who};
 use crate::rows::{Peer, Row, Step};
+use std::collections::BTreeSet;
 use std::path::Path;
 
 /// Each page, and the name of a part between `<!-- bench: NAME -->` and [`END`].
-const PARTS: [(&str, &str); 3] =
-    [("docs/speed.md", "tables"), ("README.md", "summary"), ("README.md", "death")];
+const PARTS: [(&str, &str); 2] = [("docs/speed.md", "table"), ("README.md", "headline")];
 const END: &str = "<!-- bench: end -->";
-/// A table with more rows shows only the worst ones.
-const LONGEST_TABLE: usize = 15;
-const WORST_ROWS: usize = 5;
 
-const SUMMARY: [(&str, &str); 6] = [
-    ("failures/death", "The primary's machine dies"),
-    ("80ms/death", "The same with 80 ms between the machines"),
-    ("failures/hang", "PostgreSQL hangs"),
-    ("failures/disk", "The primary's disk hangs"),
-    ("500mb/standby-death", "The machine of the only synchronous standby dies"),
-    ("failures/switchover", "A switchover under pgbench"),
+/// The rows of the table besides the times without writes.
+const OTHERS: [(&str, &str); 7] = [
+    ("500mb/return", "A former primary with 500 MB returns"),
+    ("500mb/new-member", "A new member with 500 MB"),
+    ("500mb/restore", "A restore of 500 MB"),
+    ("etcd/list", "`hathi ctl list`"),
+    ("rest/get/primary", "A health check with TLS"),
+    ("costs/idle", "Processor time of an idle member"),
+    ("costs/memory-200", "Private memory after 200 changes of the leader"),
 ];
 
 fn amount(row: &Row, value: f64) -> String {
@@ -44,14 +44,12 @@ fn median(results: &Results, row: &Row, who: Who) -> String {
 }
 
 fn peer(results: &Results, row: &Row) -> String {
-    let [own, other] = [Who::Hathi, Who::Peer].map(|who| Some(&results.cell(row, who)?.run));
-    let note = if other.is_some() && own != other { " (another run)" } else { "" };
     match row.peer {
         Peer::None => String::new(),
         Peer::Bare(..) | Peer::Reference(..) => {
-            format!("bare: {}{note}", median(results, row, Who::Peer))
+            format!("bare: {}", median(results, row, Who::Peer))
         }
-        _ => median(results, row, Who::Peer) + note,
+        _ => median(results, row, Who::Peer),
     }
 }
 
@@ -69,56 +67,81 @@ fn worst_first<'a>(results: &Results, rows: &'a [Row]) -> Vec<&'a Row> {
     sorted
 }
 
-fn table(results: &Results, rows: &[Row]) -> String {
-    let mut text = format!("\n### {}\n\n", rows[0].scene.title);
-    let mut chosen = Vec::from_iter(rows);
-    if rows.len() > LONGEST_TABLE {
-        text += &format!("The worst {WORST_ROWS} of {} rows:\n\n", rows.len());
-        chosen = worst_first(results, rows)[..WORST_ROWS].to_vec();
-    }
-    text += "| | Median | Longest | Peer | Target |\n|---|---|---|---|---|\n";
-    for row in chosen {
-        let target = results.gap(row).map_or(String::new(), |gap| {
-            amount(row, gap.target) + if gap.ratio > 1. { ", **missed**" } else { "" }
-        });
-        let is_repeated = results.figures(row, Who::Hathi).is_some_and(|it| it.rounds > 1);
-        let longest = is_repeated.then(|| shown(results, row, Who::Hathi, |it| it.longest));
-        let (own, peer) = (median(results, row, Who::Hathi), peer(results, row));
-        let cells = [row.feature.clone(), own, longest.unwrap_or_default(), peer, target];
-        text += &format!("| {} |\n", cells.join(" | "));
-    }
-    text
+fn fault_of(row: &Row) -> Option<Fault> {
+    if let Step::Outage(fault) = row.step { Some(fault) } else { None }
 }
 
-fn part(name: &str, results: &Results, rows: &[Row]) -> String {
-    let both = |name: &str| {
-        let row = rows.iter().find(|row| row.name == name).expect("a row of the summary");
-        (median(results, row, Who::Hathi), peer(results, row))
+/// True unless the row is about a planned change, or about two things that go wrong together.
+fn is_single_failure(row: &Row) -> bool {
+    use Fault::{HungArchive, LeftoverNames, SecondDeath, Switchover, Upgrade};
+    fault_of(row).is_some_and(|it| {
+        ![Switchover, Upgrade, HungArchive, LeftoverNames, SecondDeath].contains(&it)
+    })
+}
+
+/// Returns the row with the longest round. One that has failed counts as the longest, and a bare tool is no peer here.
+fn slowest<'a>(results: &Results, rows: &[&'a Row], who: Who) -> Option<&'a Row> {
+    let counts = |row: &&Row| {
+        results.cell(row, who).is_some()
+            && (who == Who::Hathi || !matches!(row.peer, Peer::Bare(..)))
     };
-    match name {
-        "tables" if results.runs.is_empty() => "\nNothing has been measured yet.\n".to_owned(),
-        "tables" => {
-            let runs = results.runs.iter().map(|(start, run)| {
-                format!("- {start}, commit `{}`: {}; {}.\n", run.commit, run.machine, run.versions)
-            });
-            let tables = rows.chunk_by(|a, b| a.scene == b.scene).map(|it| table(results, it));
-            format!("\n{}\n", String::from_iter(runs.chain(tables)))
-        }
-        "summary" => {
-            let lines = SUMMARY.map(|(name, title)| {
-                let (own, peer) = both(name);
-                format!("| {title} | {own} | {peer} |\n")
-            });
-            format!(
-                "\n| Time without writes | hathi | Patroni |\n|---|---|---|\n{}\n",
-                lines.concat()
-            )
-        }
-        _ => {
-            let (own, peer) = both(SUMMARY[0].0);
-            format!("**{own}** with hathi, and after {peer} with Patroni")
+    let time = |row: &Row| results.figures(row, who).map_or(f64::INFINITY, |it| it.longest);
+    rows.iter().copied().filter(counts).max_by(|a, b| time(a).total_cmp(&time(b)))
+}
+
+/// Shows the longest round of these rows; nothing if none has been measured.
+fn longest(results: &Results, rows: &[&Row], who: Who) -> String {
+    let row = slowest(results, rows, who);
+    row.map_or(String::new(), |row| shown(results, row, who, |it| it.longest))
+}
+
+fn headline(results: &Results, rows: &[Row]) -> String {
+    let failures = Vec::from_iter(rows.iter().filter(|row| is_single_failure(row)));
+    let [own, peer] = [Who::Hathi, Who::Peer].map(|who| longest(results, &failures, who));
+    format!("**{own}** with hathi, and {peer} with Patroni")
+}
+
+/// Has one line for each fault, whatever the cluster and the client. Only distant members have lines of their own.
+fn table(results: &Results, rows: &[Row]) -> String {
+    let mut lines: Vec<(String, Vec<&Row>)> = Vec::new();
+    for (row, fault) in rows.iter().filter_map(|row| Some((row, fault_of(row)?))) {
+        let title = match row.scene.round_trip_ms {
+            0 => fault.names().1.to_owned(),
+            ms => format!("{}, with {ms} ms between the members", fault.names().1),
+        };
+        match lines.iter_mut().find(|(known, _)| *known == title) {
+            Some((_, same)) => same.push(row),
+            None => lines.push((title, vec![row])),
         }
     }
+    lines.sort_by_key(|(_, same)| !is_single_failure(same[0]));
+    let mut text = "\n| | hathi | Patroni |\n|---|---|---|\n".to_owned();
+    for same_kind in lines.chunk_by(|a, b| is_single_failure(a.1[0]) == is_single_failure(b.1[0])) {
+        let kind = if is_single_failure(same_kind[0].1[0]) {
+            "a single failure"
+        } else {
+            "a planned change, or two faults"
+        };
+        text += &format!("| **Longest time without writes: {kind}** | | |\n");
+        for (title, same) in same_kind {
+            let [own, peer] = [Who::Hathi, Who::Peer].map(|who| longest(results, same, who));
+            text += &format!("| {title} | {own} | {peer} |\n");
+        }
+    }
+    text += "| **Medians** | | |\n";
+    for (name, title) in OTHERS {
+        let row = rows.iter().find(|row| row.name == name).expect(name);
+        text += &format!(
+            "| {title} | {} | {} |\n",
+            median(results, row, Who::Hathi),
+            peer(results, row)
+        );
+    }
+    let machines = results
+        .runs
+        .values()
+        .map(|run| format!("\nMeasured on {}, with {}.\n", run.machine, run.versions));
+    text + &String::from_iter(BTreeSet::from_iter(machines))
 }
 
 /// Returns the page with its part written again, or `None` if it has no such markers.
@@ -126,7 +149,8 @@ fn rewritten(page: &str, name: &str, results: &Results, rows: &[Row]) -> Option<
     let begin = format!("<!-- bench: {name} -->");
     let (before, rest) = page.split_once(&begin)?;
     let after = rest.split_once(END)?.1;
-    Some(format!("{before}{begin}{}{END}{after}", part(name, results, rows)))
+    let part = if name == "table" { table(results, rows) } else { headline(results, rows) };
+    Some(format!("{before}{begin}{part}{END}{after}"))
 }
 
 /// Writes the parts of the pages in this checkout.
@@ -184,23 +208,37 @@ mod tests {
 
     #[test]
     fn only_the_text_between_the_markers_is_written() {
-        let page = "before\n<!-- bench: tables -->\nold\n<!-- bench: end -->\nafter\n";
-        let new = rewritten(page, "tables", &example(), &rows::all()).unwrap();
-        assert!(new.starts_with("before\n<!-- bench: tables -->\n- first, commit"), "{new}");
+        let page = "before\n<!-- bench: table -->\nold\n<!-- bench: end -->\nafter\n";
+        let new = rewritten(page, "table", &example(), &rows::all()).unwrap();
+        assert!(new.starts_with("before\n<!-- bench: table -->\n| | hathi |"), "{new}");
         assert!(new.ends_with("<!-- bench: end -->\nafter\n") && !new.contains("\nold\n"), "{new}");
         for line in [
-            "| The primary's machine dies | 1.4 s | 4.4 s | over 60 s | 4.0 s, **missed** |",
-            "| PostgreSQL hangs | failed |  | not measured |  |",
-            "| `dsn` | 700 ms |  | 700 ms (another run) | 350 ms, **missed** |",
+            "| The primary's machine dies | 4.4 s | over 60 s |",
+            "| PostgreSQL hangs | failed |  |",
         ] {
             assert!(new.contains(line), "{line}\n{new}");
         }
-        assert_eq!(rewritten(page, "summary", &example(), &rows::all()), None);
-        let summary = part("summary", &example(), &rows::all());
-        assert!(
-            summary.contains("| The primary's machine dies | 1.4 s | over 60 s |"),
-            "{summary}"
-        );
+        assert_eq!(new.matches("Measured on").count(), 1, "{new}");
+        assert_eq!(rewritten(page, "headline", &example(), &rows::all()), None);
+    }
+
+    #[test]
+    fn the_headline_is_the_longest_round_of_any_single_failure() {
+        let mut results = Results::default();
+        for (name, who, values, own, peer) in [
+            ("failures/death", Who::Hathi, &[1., 1., 2.][..], "2.0 s", ""),
+            ("failures/death", Who::Peer, &[30.], "2.0 s", "30.0 s"),
+            ("pgbouncer/reboot", Who::Hathi, &[3.], "3.0 s", "30.0 s"),
+            ("80ms/death", Who::Hathi, &[4.], "4.0 s", "30.0 s"),
+            ("floating/hang", Who::Peer, &[GIVEN_UP], "4.0 s", "over 60 s"),
+            ("failures/second-death", Who::Hathi, &[9.], "4.0 s", "over 60 s"),
+            ("failures/switchover", Who::Hathi, &[9.], "4.0 s", "over 60 s"),
+            ("failures/disk", Who::Hathi, &[], "failed", "over 60 s"),
+        ] {
+            set(&mut results, "first", name, who, values);
+            let expected = format!("**{own}** with hathi, and {peer} with Patroni");
+            assert_eq!(headline(&results, &rows::all()), expected, "after {name}");
+        }
     }
 
     #[test]
