@@ -1,55 +1,55 @@
-# Makes docs/reference/rest-api.md of src/api/openapi.json. Called by scripts/book.
+# Makes docs/rest-api.md of src/api/openapi.json, up to the rows of the metrics, which a test writes. Called by scripts/book.
 
 def text: (. // "") | gsub("<"; "&lt;") | gsub("\\|"; "\\|") | gsub("\\*"; "\\*");
+def code: map("`\(.)`") | join(", ");
+def table($head; rows): "", $head, ($head | gsub("[^|]+"; "---")), rows;
 
-def kind:
-  if type != "object" then "any"
-  elif ."$ref" then ."$ref" | split("/") | last | "[\(.)](#\(ascii_downcase))"
-  elif has("const") then "`\(.const)`"
-  elif .enum then .enum | map("`\(.)`") | join(", ")
-  elif .oneOf // .anyOf then (.oneOf // .anyOf) | map(kind) | join(" or ")
-  elif .items then "list of \(.items | kind)"
-  else [.type // "any"] | flatten | join(" or ")
-  end;
-
-# One row for each field, and for the fields below it.
-def fields($prefix):
-  objects | (.required // []) as $required | (.properties // {}) | to_entries[] | .key as $key | .value
-  | "| `\($prefix)\($key)` | \(kind)\(if $required | index([$key]) then "; required" else "" end) | \(.description | text) |",
-    fields("\($prefix)\($key)."), (.items | fields("\($prefix)\($key)[]."));
-
-def table($head; rows): [rows] | select(length > 0) | "", $head, ($head | gsub("[^|]+"; "---")), .[];
-def field_table: table("| Field | Type | Meaning |"; fields(""));
-def parameter_table: table("| Parameter | Type | Meaning |"; .[]? | "| `\(.name)` | \(.schema | kind) | \(.description | text) |");
-def json: .content."application/json".schema // empty;
-def response_table:
-  table("| Status | Meaning | As JSON |";
-    to_entries | sort_by(.key)[] | "| \(.key) | \(.value.description | text) | \((.value | json | kind) // "") |");
-
+# The path of which this one is another name, or else itself.
+def original: (.summary | capture("^As (?<path>/[a-z-]*)\\.").path) // .path;
+# Only members and routers send these, and the last one has no effect.
+def is_internal: .tags[0] == "members"
+  or (.path | IN("/heartbeat", "/page_lsns", "/upgrade_bundle", "/switchover/paused", "/sigterm"));
+def inputs: [(.parameters[]? | select(.in == "query").name), (.requestBody.content."application/json".schema.properties // {} | keys[])];
+def request: "\(.method | ascii_upcase) \(.path)";
 # The refusals that all protected paths have in common.
 def is_common: .key | IN("401", "403", "408", "411", "413");
 
-def operation:
-  "", "### \(.method | ascii_upcase) \(.path | gsub("\\{"; "\\{") | gsub("\\}"; "\\}"))", "", (.summary, .description // empty | text),
-  (.parameters | parameter_table),
-  (.requestBody // empty | "", "Body (\(json | kind)): \(.description | text)", (json | field_table)),
-  (.responses | with_entries(select(is_common | not)) | response_table);
-
-# The health checks differ only in their condition.
-def health_checks:
-  table("| `GET`, `HEAD`, `OPTIONS` | Condition | Parameters |";
-    .[] | "| `\(.path)` | \(.summary | text) | \([.parameters[]? | "`\(.name)`"] | join(", ")) |"),
-  ([.[].parameters[]?] | unique | parameter_table),
-  (map(.responses) | add | response_table);
-
 [.paths | to_entries[] | .key as $path | .value | del(.head, .options) | to_entries[] | .value + {$path, method: .key}] as $all
-| "<!-- Written by scripts/book --update from src/api/openapi.json. -->",
-  "# REST API", "", (.info.description | gsub("\\. "; ".\n")),
-  "Each member serves this description as `/openapi.json`.",
-  "", "A path that checks its clients, or that takes a body, may also give these answers:",
-  ([$all[].responses | with_entries(select(is_common))] | add | response_table),
-  (.tags[].name as $tag
-    | "", "## \($tag[:1] | ascii_upcase)\($tag[1:])",
-      ($all | map(select(.tags[0] == $tag)) | if $tag == "health checks" then health_checks else .[] | operation end)),
-  "", "## Documents",
-  (.components.schemas | to_entries[] | "", "### \(.key)", (.value | (.description // empty | "", text), field_table))
+| ($all | map(select(.tags[0] == "health checks"))) as $checks
+| "<!-- Written by scripts/book --update from src/api/openapi.json and the /metrics of real members. -->",
+  "# REST API and metrics",
+  "",
+  "Each agent serves this API at `restapi.listen`, usually on port 8008.",
+  "Its `/openapi.json` describes every parameter, field and status.",
+  "Requests that change something need [the configured login, address or certificate](security.md#the-rest-api).",
+  "",
+  "## Health checks",
+  "",
+  "These paths answer `GET`, `HEAD` and `OPTIONS` with status 200 if their condition holds, and otherwise with 503.",
+  "An unknown path always gets 503.",
+  table("| Path | Condition |";
+    $checks[] | select(original == .path) | .path as $path
+    | "| \([$checks[] | select(original == $path).path] | code) | \(.summary | text) |"),
+  "",
+  "The checks that a standby can pass take further conditions, as in `/replica?lag=16MB`:",
+  table("| Parameter | Meaning |"; [$checks[].parameters[]?] | unique[] | "| `\(.name)` | \(.description | text) |"),
+  "",
+  "## Requests",
+  "",
+  "Inputs are parameters of the URL, or for `POST` fields of a JSON body.",
+  table("| Request | Inputs | Meaning |";
+    $all[] | select(.tags[0] != "health checks" and (is_internal | not))
+    | "| `\(request)` | \(inputs | code) | \(.summary | text) |"),
+  "",
+  "The other paths of `/openapi.json` are for the members themselves.",
+  "A method that a path does not support gets status 501.",
+  "A request that needs a login or has a body may get these:",
+  table("| Status | Meaning |";
+    [$all[].responses | with_entries(select(is_common))] | add | to_entries | sort_by(.key)[]
+    | "| \(.key) | \(.value.description | text) |"),
+  "",
+  "## Metrics",
+  "",
+  "Each series of `GET /metrics` has the labels `scope` (the cluster) and `name` (the member), besides those shown.",
+  "[Monitor the cluster](monitoring.md#set-up-prometheus) has alert rules and a dashboard.",
+  table("| Metric | Type | Meaning |"; empty)

@@ -284,8 +284,9 @@ mod tests {
 
     #[test]
     fn the_book_has_the_defaults_of_the_embedded_store() {
+        let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/configuration.md");
         let (page, raft) =
-            (include_str!("../../docs/reference/stores.md"), hathi_raft::RaftConfig::new("", ""));
+            (std::fs::read_to_string(page).unwrap(), hathi_raft::RaftConfig::new("", ""));
         for (key, ms) in [
             ("min_timeout", raft.min_timeout_ms),
             ("max_timeout", raft.max_timeout_ms),
@@ -293,7 +294,7 @@ mod tests {
             ("append_entries_period", raft.append_entries_period_ms),
         ] {
             let seconds = ms as f64 / 1000.0;
-            let entry = format!("`raft.{key}`\n\n*seconds, with fractions · default: `{seconds}`");
+            let entry = format!("| `raft.{key}` | `{seconds}` |");
             assert!(page.contains(&entry), "correct the row in src/config/key_table.rs: {entry}");
         }
     }

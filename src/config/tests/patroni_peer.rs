@@ -443,9 +443,7 @@ fn the_same_documents_put_the_same_values_in_force() {
 #[test]
 fn the_book_names_each_intended_difference() {
     let docs = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs");
-    let pages = super::reference::PAGES.map(|page| docs.join("reference").join(page));
-    let pages = pages.into_iter().chain([docs.join("differences.md")]);
-    let book: String = pages.map(|page| fs::read_to_string(page).unwrap()).collect();
+    let book = fs::read_to_string(docs.join("patroni.md")).unwrap();
     for (line, _, words) in INTENDED {
         assert!(book.contains(words), "{line}: the book does not say {words:?}");
     }

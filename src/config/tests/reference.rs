@@ -1,14 +1,10 @@
-//! Makes the book's reference of keys, and fails if a page is stale; `scripts/book --update` writes the pages.
+//! Makes docs/configuration.md, and fails if that page is stale; `scripts/book --update` writes it.
 //!
-//! The files of src/config/reference are Markdown, in which a line `@@ SECTION` stands for the rows of that section in
-//! the tables of `key_table` and `hathi_model::cluster_settings`. The text of a row has these fields:
+//! Its source in src/config/reference is Markdown, in which a line `@@ SECTION` stands for a table with the rows of that
+//! section in `key_table` and `hathi_model::cluster_settings`. The text of a row is its meaning. If the code has no value
+//! for its default, the text may begin with the default in words and ` | `.
 //!
-//! ```text
-//! type and unit | default | when a change takes effect | meaning [| in Patroni [| since]]
-//! ```
-//!
-//! The field of the default is empty if the row has a value for it. A default of a store is checked against the reader;
-//! the times of `raft` are checked by a test of src/stores.
+//! A default of a store is checked against the reader; the times of `raft` are checked by a test of src/stores.
 
 use super::super::key_table::{Key, LOCAL_KEYS};
 use super::super::{keys, parse_yaml};
@@ -19,7 +15,7 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 
-pub(super) const PAGES: [&str; 4] = ["cluster.md", "node.md", "postgresql.md", "stores.md"];
+const SOURCE: &str = "src/config/reference/configuration.md.in";
 
 /// The sections of users, which all have the same keys. They are described once, below `USER`.
 const USERS: [&str; 6] = [
@@ -52,15 +48,14 @@ fn default_in_code(key: &str) -> Option<String> {
     }
 }
 
-/// Replaces a line `@@ SECTION` by a line for each row of that section.
-fn expanded(line: &str) -> Vec<String> {
-    let Some(section) = line.strip_prefix("@@ ") else { return vec![line.to_owned()] };
+/// Returns the names and the text of each row of a section.
+fn rows_of(section: &str) -> Vec<(Vec<&'static str>, &'static str)> {
     let of_cluster = KEYS.iter().map(|key| (key.names.to_vec(), (key.section, key.book)));
     let of_node = LOCAL_KEYS.iter().filter_map(|row| {
         Some((row.keys.iter().map(|key| key.path).collect::<Vec<_>>(), row.book?))
     });
     let rows = of_cluster.chain(of_node).filter(|(_, (of, _))| *of == section);
-    rows.map(|(names, (_, book))| format!("@ {} | {book}", names.join(" "))).collect()
+    rows.map(|(names, (_, text))| (names, text)).collect()
 }
 
 /// Checks that a store's key with this value changes nothing.
@@ -79,13 +74,17 @@ fn check_default_of_store(key: &str, value: &str) {
     assert_eq!(loaded(json!({"raft": null, store: section})).0.dcs, without, "default of {key}");
 }
 
-fn default_of(key: &str, written: &str) -> String {
-    if let Some(value) = default_in_code(key) {
-        assert_eq!(written, "", "the code has the default of {key}: leave the field empty");
-        check_default_of_store(key, &value);
-        return format!("`{value}`");
+/// Returns the cell of the defaults. Keys that have different ones show them in their order.
+fn defaults_of(names: &[&str], in_words: Option<&str>) -> String {
+    let mut values = Vec::new();
+    for name in names {
+        let Some(value) = default_in_code(name) else { continue };
+        assert!(in_words.is_none() || *name != names[0], "the code has the default of {name}");
+        check_default_of_store(name, &value);
+        values.extend((value != "[]" && value != "{}").then(|| format!("`{value}`")));
     }
-    if written.is_empty() { "none" } else { written }.to_owned()
+    values.dedup();
+    in_words.map_or_else(|| values.join(", "), str::to_owned)
 }
 
 struct Reference {
@@ -95,35 +94,16 @@ struct Reference {
 }
 
 impl Reference {
-    fn place(&self, key: &str) -> &'static str {
-        match (self.local.contains(key), self.dynamic.contains(key)) {
-            (true, true) => "local or dynamic",
-            (true, false) => "local",
-            (false, true) => "dynamic",
-            (false, false) => panic!("src/config/reference describes {key}, which is no key"),
+    fn row(&mut self, names: &[&str], text: &str) -> String {
+        let mut keys = Vec::new();
+        for &name in names {
+            let (is_local, is_dynamic) = (self.local.contains(name), self.dynamic.contains(name));
+            assert!(is_local || is_dynamic, "{name} is described, and is no key");
+            assert!(self.described.insert(name.to_owned()), "{name} is described twice");
+            keys.push(format!("`{name}`{}", if is_local && is_dynamic { "†" } else { "" }));
         }
-    }
-
-    fn entry(&mut self, line: &str) -> String {
-        let fields: Vec<&str> = line.split('|').map(str::trim).collect();
-        let [names, kind, default, effect, meaning, ref optional @ ..] = fields[..] else {
-            panic!("fewer than five fields: {line}")
-        };
-        let names: Vec<&str> = names.split_whitespace().collect();
-        let (place, default) = (self.place(names[0]), default_of(names[0], default));
-        for name in &names {
-            assert_eq!(self.place(name), place, "{name} needs an entry of its own");
-            assert!(self.described.insert((*name).to_owned()), "{name} is described twice");
-        }
-        let mut text = format!("### `{}`\n\n", names.join("`, `"));
-        text += &format!("*{kind} · default: {default} · {place} · {effect}*\n\n");
-        text += &format!("{}\n", meaning.replace(". ", ".\n"));
-        for (label, note) in ["Patroni", "Since"].iter().zip(optional) {
-            if !note.is_empty() {
-                text += &format!("**{label}:** {note}\n");
-            }
-        }
-        text
+        let (default, meaning) = text.split_once(" | ").map_or((None, text), |(a, b)| (Some(a), b));
+        format!("| {} | {} | {meaning} |\n", keys.join(", "), defaults_of(names, default))
     }
 }
 
@@ -132,22 +112,21 @@ fn the_book_describes_every_key() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
     let (local, dynamic) = (keys_of(&keys::local()), keys_of(&keys::dynamic()));
     let mut reference = Reference { local, dynamic, described: BTreeSet::new() };
-    for name in PAGES {
-        let source = format!("src/config/reference/{name}.in");
-        let mut page = format!("<!-- Written by scripts/book --update from {source}. -->\n");
-        let descriptions = fs::read_to_string(root.join(source)).expect("the descriptions");
-        for line in descriptions.lines().flat_map(expanded) {
-            page += &line.strip_prefix("@ ").map_or(line.clone(), |line| reference.entry(line));
-            page.push('\n');
+    let mut page = format!("<!-- Written by scripts/book --update from {SOURCE}. -->\n");
+    for line in fs::read_to_string(root.join(SOURCE)).expect(SOURCE).lines() {
+        if let Some(section) = line.strip_prefix("@@ ") {
+            page += "| Key | Default | Meaning |\n|---|---|---|\n";
+            page.extend(rows_of(section).iter().map(|(names, text)| reference.row(names, text)));
+        } else {
+            page += &format!("{line}\n");
         }
-        let page = format!("{}\n", page.replace("\n\n\n", "\n\n").trim_end());
-        let file = root.join("docs/reference").join(name);
-        if std::env::var_os("UPDATE_BOOK").is_some() {
-            fs::write(&file, &page).expect("the page can be written");
-        }
-        let is_current = fs::read_to_string(&file).is_ok_and(|text| text == page);
-        assert!(is_current, "docs/reference/{name} is stale: scripts/book --update");
     }
     let missing = &(&reference.local | &reference.dynamic) - &reference.described;
-    assert!(missing.is_empty(), "{missing:?}: no page of src/config/reference has their section");
+    assert!(missing.is_empty(), "{missing:?}: {SOURCE} lacks their section");
+    let file = root.join("docs/configuration.md");
+    if std::env::var_os("UPDATE_BOOK").is_some() {
+        fs::write(&file, &page).expect("the page can be written");
+    }
+    let is_current = fs::read_to_string(&file).is_ok_and(|text| text == page);
+    assert!(is_current, "docs/configuration.md is stale: scripts/book --update");
 }

@@ -10,7 +10,7 @@ use serde_json::{Map, Value, json};
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
-/// The short lease of the examples, which explain it themselves. (docs/short-lease.md)
+/// The short lease of the examples, which explain it themselves. (docs/failover.md#shorten-the-lease)
 const RECOMMENDED_TTL: u32 = 10;
 
 /// A key of the table in one document.

@@ -11,6 +11,17 @@ use std::fs;
 use std::path::PathBuf;
 use std::process::Command;
 
+const HEAD: &str = "| Metric | Type | Meaning |\n|---|---|---|\n";
+/// The help texts that are Patroni's get the words of the book.
+const WORDS: [(&str, &str); 6] = [
+    ("Value is ", ""),
+    ("node", "member"),
+    ("Postgres ", "PostgreSQL "),
+    ("DCS", "the store"),
+    ("a replica", "a standby"),
+    (" by Patroni", ""),
+];
+
 fn document(path: &str) -> PathBuf {
     crate::checkout().join("docs").join(path)
 }
@@ -37,6 +48,7 @@ struct Metric<'a> {
     labels: BTreeSet<&'a str>,
 }
 
+/// Returns the rows of the table of metrics.
 fn reference(pages: &str) -> String {
     let mut metrics: BTreeMap<&str, Metric<'_>> = BTreeMap::new();
     let mut name = "";
@@ -55,18 +67,13 @@ fn reference(pages: &str) -> String {
             metric.labels.extend(labels.filter(|label| !["scope", "name", "le"].contains(label)));
         }
     }
-    let mut page = "<!-- Written by scripts/book --update from the /metrics of real members. -->\n\
-        # Metrics\n\n\
-        Each series of `GET /metrics` has the labels `scope` (the cluster) and `name` (the member).\n\
-        The metrics `patroni_…` have Patroni's names and meanings.\n\
-        [Monitoring](../monitoring.md) has alert rules and a board.\n\n\
-        | Metric | Type | More labels | Meaning |\n|---|---|---|---|\n"
-        .to_owned();
-    for (name, Metric { kind, help, labels }) in metrics {
-        page +=
-            &format!("| `{name}` | {kind} | {} | {help} |\n", Vec::from_iter(labels).join(", "));
-    }
-    page
+    let row = |(name, Metric { kind, help, labels }): (&str, Metric<'_>)| {
+        let labels = Vec::from_iter(labels).join(",");
+        let labels = if labels.is_empty() { labels } else { format!("{{{labels}}}") };
+        let help = WORDS.iter().fold(help, |help, (old, new)| help.replace(old, new));
+        format!("| `{name}{labels}` | {kind} | {help} |\n")
+    };
+    metrics.into_iter().map(row).collect()
 }
 
 /// Checks with promtool that each query has a result, if the members serve these pages for two hours.
@@ -138,7 +145,10 @@ async fn the_book_describes_the_metrics_that_members_serve() {
     has_results(&embedded, &degraded, &[at_risk.to_owned()]);
     let pages = degraded + &pages;
 
-    let (file, page) = (document("reference/metrics.md"), reference(&pages));
+    let file = document("rest-api.md");
+    let old = fs::read_to_string(&file).expect("the page");
+    let before = old.split_once(HEAD).expect("the table of metrics, which ends the page").0;
+    let page = format!("{before}{HEAD}{}", reference(&pages));
     if std::env::var_os("UPDATE_BOOK").is_some() {
         fs::write(&file, &page).expect("the page can be written");
     }
