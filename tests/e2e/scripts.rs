@@ -88,7 +88,7 @@ fn the_packages_are_installed_on_debian_13() {
     let oldest = version("apt-cache policy systemd | grep Candidate");
     let newest = format!("13, with systemd {systemd} and OpenSSL {openssl}");
     let oldest = format!("12, with systemd {}", oldest.split('.').next().unwrap_or_default());
-    check_row("Debian", &oldest, &newest, "[other systems](install.md#what-has-been-tested)");
+    check_row("Debian", &oldest, &newest, "Ubuntu");
 }
 
 #[test]

@@ -1,5 +1,5 @@
 //! The same short life of a cluster on every major version of PostgreSQL. What happened there must be what the
-//! table in docs/versions.md says; `UPDATE_VERSIONS=1` writes the table.
+//! table in docs/internals/postgresql-versions.md says; `UPDATE_VERSIONS=1` writes the table.
 
 use super::options;
 use hathi_test_support::process::signal_pid;
@@ -283,19 +283,22 @@ impl Life {
     }
 }
 
-/// Compares this version's column in docs/versions.md with what happened, or writes it.
+/// Compares this version's column in docs/internals/postgresql-versions.md with what happened, or writes it.
 fn compare_with_table(major: u32, cells: &[TableCell]) {
-    let file = crate::checkout().join("docs/versions.md");
+    let file = crate::checkout().join("docs/internals/postgresql-versions.md");
     // The test of each version is a process of its own.
-    let lock = std::fs::File::open(&file).expect("docs/versions.md");
+    let lock = std::fs::File::open(&file).expect("docs/internals/postgresql-versions.md");
     lock.lock().expect("a lock");
-    let document = std::fs::read_to_string(&file).expect("docs/versions.md");
+    let document = std::fs::read_to_string(&file).expect("docs/internals/postgresql-versions.md");
     let right = with_column(&document, major, cells);
     if std::env::var_os("UPDATE_VERSIONS").is_some() {
-        std::fs::write(&file, right).expect("docs/versions.md");
+        std::fs::write(&file, right).expect("docs/internals/postgresql-versions.md");
     } else {
         let advice = "UPDATE_VERSIONS=1 writes what happened here";
-        assert_eq!(document, right, "docs/versions.md is wrong about PostgreSQL {major}: {advice}");
+        assert_eq!(
+            document, right,
+            "docs/internals/postgresql-versions.md is wrong about PostgreSQL {major}: {advice}"
+        );
     }
 }
 
