@@ -55,7 +55,7 @@ bootstrap:
   # To change them later, use `hathi ctl edit-config`.
   dcs:
     # The leader lock expires if it is not renewed for this many seconds, and a dead primary is then
-    # replaced. A busy API server needs a higher value than other stores (see docs/short-lease.md).
+    # replaced. A busy API server needs a higher value than other stores (see docs/failover.md#shorten-the-lease).
     ttl: 30
     # The agent checks the state of the cluster at least this often, in seconds.
     loop_wait: 10

@@ -1,6 +1,6 @@
 # The file of a witness, which provides the third vote for a cluster of two PostgreSQL machines.
 # A witness joins a cluster that is already running, and is started with `hathi witness FILE`.
-# `hathi init --join MEMBER --witness` writes such a file for you. See docs/nodes.md.
+# `hathi init --join MEMBER --witness` writes such a file for you. See docs/members.md.
 
 scope: main                           # the name of the cluster
 name: witness

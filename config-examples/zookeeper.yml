@@ -52,7 +52,7 @@ bootstrap:
   dcs:
     # The leader lock expires if it is not renewed for this many seconds, and a dead primary is then
     # replaced. With 10, the primary survives if its machine or the store stalls for 4 seconds
-    # (see docs/short-lease.md).
+    # (see docs/failover.md#shorten-the-lease).
     # As long as any member runs Patroni, 20 is used instead.
     ttl: 10
     # The agent checks the state of the cluster at least this often, in seconds.

@@ -6,7 +6,7 @@ restapi:
   listen: 0.0.0.0:8008
 bootstrap:
   dcs:
-    # A primary survives stalls of 4 s (docs/short-lease.md). On Consul 20 s are in force.
+    # A primary survives stalls of 4 s (docs/failover.md#shorten-the-lease). On Consul 20 s are in force.
     ttl: 10
     loop_wait: 2
     retry_timeout: 3

@@ -22,7 +22,7 @@ raft:
 
 bootstrap:
   dcs:
-    # The short lease of docs/short-lease.md: a dead primary is replaced after 10 s, and a stall of 4 s costs nothing.
+    # A short lease (docs/failover.md): a dead primary is replaced after 10 s, and a stall of 4 s costs nothing.
     ttl: 10
     loop_wait: 2
     retry_timeout: 3

@@ -37,7 +37,7 @@ pub fn check_move_from_patroni_raft(
     if !is_paused || source != ConfigSource::Read {
         return Err(format!(
             "this node comes from Patroni's Raft ({}), which hathi cannot join, and it was not paused there; start \
-             Patroni again, run `patronictl pause --wait`, and then change all nodes as docs/from-patroni.md says",
+             Patroni again, run `patronictl pause --wait`, and then change all nodes as docs/patroni.md#move-from-patronis-raft says",
             journal.display()
         ));
     }

@@ -22,7 +22,7 @@ pub fn check_before_start(local: &Local, postgres: &PostgresSettings) -> anyhow:
     let data_dir = &local.postgresql.data_dir;
     if let Some(patroni) = super::processes().find(|it| is_patroni_of(it, data_dir) == Some(true)) {
         anyhow::bail!(
-            "Patroni (pid {}) manages {}; stop it first, as docs/from-patroni.md says",
+            "Patroni (pid {}) manages {}; stop it first, as docs/patroni.md says",
             patroni.file_name().unwrap_or_default().display(),
             data_dir.display()
         );

@@ -70,7 +70,7 @@
 //! | `events` | the queue into the loop |
 //! | `rules` | small decisions from facts alone: eligibility, divergence, slots, schedules, backoffs |
 //!
-//! The terms are those of docs/glossary.md. docs/internals/protocol.md has the invariants, such as INV-2.
+//! The terms are those of docs/concepts.md. docs/internals/protocol.md has the invariants, such as INV-2.
 
 #![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 

@@ -1,11 +1,12 @@
-//! Keeps the README and the operators' pages of the book free of what only contributors understand.
+//! Keeps the README and the book short, and free of what only contributors understand, and the links to the book whole.
 
+use crate::counts::files;
 use std::collections::BTreeSet;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 /// Words that readers stumbled over, and the former name of the file. Each is followed by what to write instead.
-const AVOIDED: [(&str, &str); 10] = [
+const AVOIDED: [(&str, &str); 11] = [
     ("stands", "is written, or means"),
     ("mend", "fix"),
     ("mends", "fixes"),
@@ -15,6 +16,7 @@ const AVOIDED: [(&str, &str); 10] = [
     ("by itself", "automatically, or alone"),
     ("by themselves", "automatically, or alone"),
     ("ends with 1", "exits with status 1"),
+    ("no longer", "what holds today"),
     ("node.yml", "main.yml"),
 ];
 
@@ -26,14 +28,11 @@ fn read(path: impl AsRef<Path>) -> String {
     std::fs::read_to_string(&path).unwrap_or_else(|why| panic!("{}: {why}", path.display()))
 }
 
-/// Returns the pages of the parts of the book whose title begins with one of these.
-fn pages_under(titles: &[&str]) -> Vec<String> {
+/// Returns the pages of the book.
+fn pages() -> Vec<String> {
     let summary = read("docs/SUMMARY.md");
-    let parts = summary.split("\n# ").filter(|part| titles.iter().any(|it| part.starts_with(it)));
-    let links = parts.flat_map(str::lines).filter_map(|line| line.split_once("]("));
-    let pages: Vec<_> = links.map(|(_, page)| format!("docs/{}", page.trim_matches(')'))).collect();
-    assert!(!pages.is_empty(), "docs/SUMMARY.md has no page under {titles:?}");
-    pages
+    let links = summary.lines().filter_map(|line| line.split_once("]("));
+    links.map(|(_, page)| format!("docs/{}", page.trim_matches(')'))).collect()
 }
 
 /// Returns the text of a page without its HTML comments.
@@ -74,7 +73,7 @@ fn test_names() -> BTreeSet<String> {
 fn pages_for_operators_use_their_words() {
     let tests = test_names();
     let mut faults = Vec::new();
-    for page in pages_under(&[""]).into_iter().chain(["README.md".to_owned()]) {
+    for page in pages().into_iter().chain(["README.md".to_owned()]) {
         let text = visible(&page);
         let words = text.split(|c: char| !c.is_alphanumeric() && !"_-.".contains(c));
         let words: Vec<&str> = words.map(|word| word.trim_matches('.')).collect();
@@ -109,10 +108,12 @@ fn prose(page: &str) -> Vec<String> {
 fn one_thing_has_one_word() {
     let mut faults = Vec::new();
     let others = ["README.md", "CHANGELOG.md", "docs/SUMMARY.md"].map(str::to_owned);
-    for page in pages_under(&[""]).into_iter().chain(others) {
+    for page in pages().into_iter().chain(others) {
         for word in prose(&page) {
             if word == "node" || word == "nodes" {
                 faults.push(format!("{page}: write member, machine or Kubernetes node for {word}"));
+            } else if word == "dcs" {
+                faults.push(format!("{page}: write store for DCS"));
             } else if word.starts_with("acknowledg") {
                 faults.push(format!("{page}: write confirm for {word}"));
             }
@@ -121,30 +122,65 @@ fn one_thing_has_one_word() {
     assert!(faults.is_empty(), "\n{}", faults.join("\n"));
 }
 
-/// A new page takes the place of older text. The book's limit includes the pages for contributors, except
-/// protocol.md and patroni.md, which have a limit of their own.
+/// New text takes the place of older text. In docs/internals, protocol.md and patroni.md have a limit in counts.rs.
 #[test]
 fn the_readme_and_the_book_stay_short() {
-    let count = |page: &Path| read(page).split_whitespace().count();
-    let folders = ["docs", "docs/internals", "docs/reference", "docs/runbooks"]
-        .map(|it| crate::checkout().join(it));
-    let files = folders.iter().flat_map(|it| std::fs::read_dir(it).expect("a directory")).flatten();
-    let pages = files.map(|it| it.path()).filter(|it| it.extension().is_some_and(|it| it == "md"));
-    let pages = pages.filter(|it| !it.ends_with("protocol.md") && !it.ends_with("patroni.md"));
-    let (readme, book) = (count(Path::new("README.md")), pages.map(|it| count(&it)).sum::<usize>());
-    assert!(
-        readme <= 1_100 && book <= 114_700,
-        "the README has {readme} words, and the book {book}"
-    );
+    let mut internals = files(&crate::checkout().join("docs/internals"));
+    internals.retain(|it| !it.ends_with("protocol.md") && !it.ends_with("patroni.md"));
+    for (name, pages, limit) in [
+        ("README.md", vec!["README.md".into()], 1_100),
+        ("the book", pages().into_iter().map(PathBuf::from).collect(), 50_000),
+        ("docs/internals", internals, 21_000),
+    ] {
+        let words: usize = pages.iter().map(|page| read(page).split_whitespace().count()).sum();
+        assert!(words <= limit, "{name} has {words} words, and may have {limit}");
+    }
+}
+
+/// Returns the anchors that mdBook and GitHub make of the headings of a page.
+fn anchors(page: &str) -> Vec<String> {
+    let outside_code = page.split("```").step_by(2);
+    let headings = outside_code.flat_map(str::lines).filter(|line| line.starts_with('#'));
+    let anchor = |heading: &str| {
+        let words = heading.trim_start_matches(['#', ' ']).to_lowercase().replace(' ', "-");
+        words.replace(|it: char| !it.is_alphanumeric() && !"-_".contains(it), "")
+    };
+    headings.map(anchor).collect()
+}
+
+/// Returns each path of a page below `docs/` in a text, with its anchor, which may be empty.
+fn links_to_the_book(text: &str) -> impl Iterator<Item = (&str, &str)> {
+    text.match_indices("docs/").filter_map(|(at, _)| {
+        let mut words = text[at..].split(|it: char| !it.is_alphanumeric() && !"/-_.#".contains(it));
+        let link = words.next()?.trim_end_matches('.');
+        Some(link.split_once('#').unwrap_or((link, ""))).filter(|(page, _)| page.ends_with(".md"))
+    })
+}
+
+/// The anchors of the problems are put together at run time, and have their test in src/model/problem.rs.
+#[test]
+fn each_page_that_the_product_names_exists_with_its_anchor() {
+    let folders = ["src", "backends", "docker", "config-examples", "scripts", "docs/monitoring"];
+    let (mut count, mut faults) = (0, Vec::new());
+    for file in folders.iter().flat_map(|folder| files(&crate::checkout().join(folder))) {
+        let bytes = std::fs::read(&file).expect("a file");
+        for (page, anchor) in links_to_the_book(&String::from_utf8_lossy(&bytes)) {
+            count += 1;
+            let text = std::fs::read_to_string(crate::checkout().join(page));
+            if !text.is_ok_and(|it| anchor.is_empty() || anchors(&it).iter().any(|it| it == anchor))
+            {
+                faults.push(format!("{}: {page}#{anchor}", file.display()));
+            }
+        }
+    }
+    assert!(count > 0 && faults.is_empty(), "\n{}", faults.join("\n"));
 }
 
 #[test]
-fn each_how_to_begins_with_when_to_use_it() {
-    let mut pages = pages_under(&["How to set up", "How to run"]);
-    pages.retain(|page| {
-        let text = visible(page);
-        let first = text.lines().find(|line| !line.is_empty() && !line.starts_with("# "));
-        !first.is_some_and(|line| line.starts_with("Use this page"))
-    });
-    assert!(pages.is_empty(), "{pages:?} must begin with \"Use this page\"");
+fn links_and_anchors_are_recognized() {
+    let text = "(docs/a.md#no-leader). See docs/internals/b.md. file:/doc/docs/c.md docs/d.yml";
+    let expected = [("docs/a.md", "no-leader"), ("docs/internals/b.md", ""), ("docs/c.md", "")];
+    assert_eq!(Vec::from_iter(links_to_the_book(text)), expected);
+    let page = "# 2. Patroni's Raft\n```sh\n# a comment\n```\n### `disk_space`\n";
+    assert_eq!(anchors(page), ["2-patronis-raft", "disk_space"]);
 }

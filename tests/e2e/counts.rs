@@ -29,7 +29,7 @@ fn read(path: impl AsRef<Path>) -> String {
 }
 
 /// Returns the files below a folder, without those of git and of a build.
-fn files(folder: &Path) -> Vec<PathBuf> {
+pub(crate) fn files(folder: &Path) -> Vec<PathBuf> {
     let mut found = Vec::new();
     for entry in std::fs::read_dir(folder).expect("a folder") {
         let entry = entry.expect("a directory entry");

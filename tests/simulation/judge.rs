@@ -6,7 +6,7 @@
 //! ```text
 //!  no leader ─┬─ a member may lead ──► the seed fails
 //!             ├─ no member has usable data ──► that is counted, because only a backup or a new copy helps
-//!             └─ none may ──► the operator follows docs/runbooks/no-leader.md ─► still no leader: the seed fails
+//!             └─ none may ──► the operator follows docs/problems.md#no-leader ─► still no leader: the seed fails
 //! ```
 
 use crate::wal::Tip;

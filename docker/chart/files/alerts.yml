@@ -8,35 +8,35 @@ groups:
     labels: {severity: critical}
     annotations:
       summary: "{{ $labels.scope }} has no running leader"
-      runbook_url: file:///usr/share/doc/hathi/docs/runbooks/no-leader.md
+      runbook_url: file:///usr/share/doc/hathi/docs/problems.md#no-leader
   - alert: HathiTwoPrimaries
     expr: sum by (scope) (patroni_primary * patroni_postgres_running) > 1
     for: 1m
     labels: {severity: critical}
     annotations:
       summary: "{{ $labels.scope }} has more than one primary"
-      runbook_url: file:///usr/share/doc/hathi/docs/runbooks/two-timelines.md
+      runbook_url: file:///usr/share/doc/hathi/docs/problems.md#two-timelines
   - alert: HathiDcsUnreachable
     expr: timestamp(patroni_dcs_last_seen) - patroni_dcs_last_seen > hathi_ttl_seconds + 30
     for: 1m
     labels: {severity: critical}
     annotations:
       summary: "{{ $labels.name }} of {{ $labels.scope }} cannot reach the store"
-      runbook_url: file:///usr/share/doc/hathi/docs/runbooks/lost-dcs.md
+      runbook_url: file:///usr/share/doc/hathi/docs/problems.md#the-store-is-unreachable
   - alert: HathiAgentDown
     expr: up{job="hathi"} == 0
     for: 1m
     labels: {severity: critical}
     annotations:
       summary: "The agent at {{ $labels.instance }} does not answer"
-      runbook_url: file:///usr/share/doc/hathi/docs/runbooks/index.md
+      runbook_url: file:///usr/share/doc/hathi/docs/problems.md
   - alert: HathiStoreAtRisk
     expr: max by (scope) (hathi_dcs_voters_answering < hathi_dcs_voters and 2 * (hathi_dcs_voters_answering - 1) <= hathi_dcs_voters)
     for: 1m
     labels: {severity: critical}
     annotations:
       summary: "Only {{ $value }} voters of the store of {{ $labels.scope }} answer: the next failure stops writes"
-      runbook_url: file:///usr/share/doc/hathi/docs/nodes.md
+      runbook_url: file:///usr/share/doc/hathi/docs/members.md
   - alert: HathiWraparound
     expr: hathi_wraparound_age > 1.8e9
     for: 5m
@@ -86,32 +86,32 @@ groups:
     labels: {severity: warning}
     annotations:
       summary: "PostgreSQL does not run on {{ $labels.name }} of {{ $labels.scope }}"
-      runbook_url: file:///usr/share/doc/hathi/docs/runbooks/index.md
+      runbook_url: file:///usr/share/doc/hathi/docs/problems.md
   - alert: HathiNotStreaming
     expr: patroni_postgres_streaming == 0 and patroni_replica == 1
     for: 5m
     labels: {severity: warning}
     annotations:
       summary: "{{ $labels.name }} of {{ $labels.scope }} does not stream"
-      runbook_url: file:///usr/share/doc/hathi/docs/runbooks/lagging-standby.md
+      runbook_url: file:///usr/share/doc/hathi/docs/problems.md#a-lagging-standby
   - alert: HathiStandbyLags
     expr: max by (scope) (patroni_xlog_location offset 1m) > on (scope) group_right () (patroni_xlog_replayed_location > 0) + 16 * 1024 * 1024
     for: 5m
     labels: {severity: warning}
     annotations:
       summary: "{{ $labels.name }} of {{ $labels.scope }} lags"
-      runbook_url: file:///usr/share/doc/hathi/docs/runbooks/lagging-standby.md
+      runbook_url: file:///usr/share/doc/hathi/docs/problems.md#a-lagging-standby
   - alert: HathiPendingRestart
     expr: patroni_pending_restart == 1
     for: 1h
     labels: {severity: warning}
     annotations:
       summary: "A parameter waits for a restart of {{ $labels.name }} of {{ $labels.scope }}"
-      runbook_url: file:///usr/share/doc/hathi/docs/runbooks/wrong-configuration.md
+      runbook_url: file:///usr/share/doc/hathi/docs/problems.md#a-wrong-configuration
   - alert: HathiPaused
     expr: max by (scope) (patroni_is_paused) == 1
     for: 1h
     labels: {severity: warning}
     annotations:
       summary: "{{ $labels.scope }} is paused and does not fail over"
-      runbook_url: file:///usr/share/doc/hathi/docs/runbooks/no-leader.md
+      runbook_url: file:///usr/share/doc/hathi/docs/problems.md#no-leader

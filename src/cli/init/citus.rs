@@ -22,7 +22,7 @@ pub fn check_options(args: &InitArgs) -> anyhow::Result<()> {
     );
     ensure!(
         args.citus_group.is_none() || args.take_over.is_none(),
-        "--take-over: a server of Citus is taken over by hand; follow docs/citus-by-hand.md"
+        "--take-over: a server of Citus is taken over by hand; follow docs/citus.md#take-over-running-servers"
     );
     Ok(())
 }

@@ -135,8 +135,10 @@ pub fn check_cluster(args: &InitArgs, document: &Value, file: &Path) -> anyhow::
         args.database.is_none() || document["citus"].is_null(),
         "--database: a Citus formation has one database, which citus.database names; leave the option out"
     );
-    let (store, advice) =
-        (super::join::store_of(document), format!("run `{ctl} dcs move` (docs/change-store.md)"));
+    let (store, advice) = (
+        super::join::store_of(document),
+        format!("run `{ctl} dcs move` (docs/stores.md#change-the-store)"),
+    );
     check_same(
         "--store",
         args.store.as_deref().map(questions::parse_store).transpose()?,
@@ -159,7 +161,7 @@ pub fn check_cluster(args: &InitArgs, document: &Value, file: &Path) -> anyhow::
         "--tls",
         tls.map(word),
         word(document["restapi"]["certfile"].is_string()),
-        "follow docs/turn-tls-on.md",
+        "follow docs/security.md#turn-on-tls",
     )?;
     let advice = format!("run `{ctl} backup --repository REPOSITORY` on one member");
     check_same(
@@ -190,7 +192,7 @@ fn check_node(args: &InitArgs, document: &Value) -> anyhow::Result<Address> {
         "--address",
         args.address.clone(),
         own.host.clone(),
-        "follow docs/nodes.md to change the address of a node",
+        "follow docs/members.md#change-the-address-of-a-member",
     )?;
     check_same("--name", args.name.clone(), python_text(&document["name"]), REPLACE_NODE)?;
     for (option, wanted, present) in [

@@ -25,7 +25,7 @@ pub(super) fn resume(
     }
     let authority = TlsFiles::beside(file).authority;
     match original.secret_name {
-        Some(_) if !plan.has_tls => lines.push("the original had TLS; see docs/turn-tls-on.md".to_owned()),
+        Some(_) if !plan.has_tls => lines.push("the original had TLS; see docs/security.md#turn-on-tls".to_owned()),
         Some(name) if name == credential_name(&secret.text(&plan.cluster)) => plan.chain = original.chain,
         Some(_) => lines.push(format!(
             "the original had another secret, so clients need the new {}, and the superuser has a new password",

@@ -157,7 +157,7 @@ impl CtlCommand {
     /// Returns the refusal of a command that would have to act on all Citus groups at once.
     fn refusal_with_citus(&self) -> Option<CtlError> {
         let (command, instead) = match self {
-            Self::Upgrade(_) => ("upgrade", "follow docs/citus-by-hand.md"),
+            Self::Upgrade(_) => ("upgrade", "follow docs/citus.md#upgrade-to-a-major-version"),
             Self::Dcs(dcs::DcsCommand::Move(_)) => ("dcs move", "move them by hand"),
             _ => return None,
         };

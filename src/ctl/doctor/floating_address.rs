@@ -11,7 +11,8 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 const CHECK: Check = Check::FloatingAddress;
-const USE_BALANCER: &str = "where an address cannot float, use a balancer (docs/balancers.md)";
+const USE_BALANCER: &str =
+    "where an address cannot float, use a balancer (docs/clients.md#haproxy-or-pgbouncer)";
 /// Time in which a port has to accept a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// The clouds whose networks ignore the announcement of an address: a file in /sys/class/dmi/id, the beginning of its
@@ -157,7 +158,11 @@ mod tests {
         for (outcome, reaches_holder, expected) in [
             (Ok(()), true, (Severity::Good, "p1 holds")),
             (Err(ErrorKind::TimedOut), false, (Severity::Skipped, "cannot be reached")),
-            (Err(ErrorKind::TimedOut), true, (Severity::Error, "docs/balancers.md")),
+            (
+                Err(ErrorKind::TimedOut),
+                true,
+                (Severity::Error, "docs/clients.md#haproxy-or-pgbouncer"),
+            ),
             (Err(ErrorKind::ConnectionRefused), true, (Severity::Error, "postgresql.listen")),
         ] {
             let finding = check_connection("10.0.0.9", "p1", outcome, reaches_holder);

@@ -166,7 +166,7 @@ impl RollCall {
         let advice = if self.is_embedded && !self.silent.is_empty() {
             format!(
                 "Start the agents of {}, or repair the network: the store needs a majority of them. If they are \
-                 permanently lost, run `hathi ctl dcs recover` on a survivor (docs/runbooks/lost-majority.md).",
+                 permanently lost, run `hathi ctl dcs recover` on a survivor (docs/problems.md#a-lost-majority).",
                 self.silent.join(", ")
             )
         } else {
@@ -174,7 +174,7 @@ impl RollCall {
                 .then(|| format!("no connection to {}", self.closed.join(", ")));
             let why = closed.as_deref().or(why).map(|it| format!("\n{it}")).unwrap_or_default();
             format!(
-                "Bring the store back, and promote no server by hand (docs/runbooks/lost-dcs.md).{why}"
+                "Bring the store back, and promote no server by hand (docs/problems.md#the-store-is-unreachable).{why}"
             )
         };
         format!("{}\n{advice}", self.first_line())

@@ -32,7 +32,7 @@ async fn change_node_by_node(cluster: &Cluster, writers: &Writers, change: &Valu
     }
 }
 
-/// The test follows the steps of docs/change-passwords.md and docs/turn-tls-on.md.
+/// The test follows the steps of docs/security.md#change-all-passwords and docs/security.md#turn-on-tls.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn the_store_changes_its_credentials_under_writers() {
     let mut options = options(Store::Raft);

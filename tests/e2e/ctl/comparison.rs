@@ -27,7 +27,7 @@ pub enum Difference {
     Usage,
 }
 
-/// The differences that are intended, by their names in docs/differences.md. The test fails if one does not occur.
+/// The differences that are intended, by their names in docs/patroni.md#differences. The test fails if one does not occur.
 pub const INTENDED: &[(&str, Difference)] = {
     use Difference::{End, ExitCode, Failure, Line, Omitted, Refusal, Sorted, Text, Usage};
     &[

@@ -1,4 +1,4 @@
-//! A cluster on Patroni's own Raft moves to the embedded store, as docs/from-patroni.md says.
+//! A cluster on Patroni's own Raft moves to the embedded store, as docs/patroni.md says.
 
 use super::{patronictl, synchronous};
 use hathi_test_support::cluster::patroni_bin;

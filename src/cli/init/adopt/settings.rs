@@ -53,7 +53,7 @@ pub fn adapt(
     // No agent would tell the other groups of a failover, and they would not know the new superuser.
     ensure!(
         !found.loads_citus(),
-        "PostgreSQL in {} has loaded Citus, whose servers are taken over by hand; follow docs/citus-by-hand.md",
+        "PostgreSQL in {} has loaded Citus, whose servers are taken over by hand; follow docs/citus.md#take-over-running-servers",
         found.data_dir.display()
     );
     for (file, rules) in [(&found.hba_file, &found.pg_hba), (&found.ident_file, &found.pg_ident)] {

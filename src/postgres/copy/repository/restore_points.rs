@@ -230,7 +230,7 @@ impl SharedPoint {
     pub fn require(found: Option<Self>, time: Option<DateTime<Utc>>) -> Result<Self, String> {
         let found = found.ok_or(
             "the repository has no restore point in the hour before the target that all groups can reach: name a \
-             later --time, or rebuild the formation if a group was removed since (docs/citus-backups.md)",
+             later --time, or rebuild the formation if a group was removed since (docs/citus.md#back-up-and-restore)",
         )?;
         let wanted = time.unwrap_or(found.last_time);
         if wanted - found.point.0 <= LONGEST_DISTANCE {

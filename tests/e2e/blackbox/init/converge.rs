@@ -101,7 +101,7 @@ fn a_refusal_and_a_dry_run_leave_the_machine_as_it_was() {
     assert_eq!(leaves_files("--nodes 127.0.0.7 --dry-run"), Ok(true));
     for (options, expected) in [
         ("--name other", "dcs remove"),
-        ("--tls no", "turn-tls-on"),
+        ("--tls no", "turn-on-tls"),
         ("--database 'a;b'", "cannot be used"),
         ("--database postgres", "is reserved"),
         ("--store etcd", "dcs move"),

@@ -10,7 +10,7 @@
 
 - name: Refuse Patroni's Raft store
   ansible.builtin.fail:
-    msg: with Patroni's Raft store all nodes move during one pause; follow docs/from-patroni.md
+    msg: with Patroni's Raft store all nodes move during one pause; follow docs/patroni.md#move-from-patronis-raft
   when: hathi_node_file is defined and 'raft' in hathi_printed.stdout | from_yaml
 
 - name: List the members

@@ -122,7 +122,7 @@ impl DeltaCopier {
         let line = format!(
             "REPAIRED by the audit: {older} outdated pages and {newer} with a newer LSN than on the source, such as {example}"
         );
-        tracing::warn!("delta copy: {line}; docs/delta-copy.md says what that means");
+        tracing::warn!("delta copy: {line}; docs/members.md#delta-copy says what that means");
         self.copy_status.append_to_choice(&line);
     }
 
