@@ -132,6 +132,11 @@ impl LogStore {
         self.0.lock().purged
     }
 
+    /// Returns about the bytes of the entries.
+    pub(crate) fn size(&self) -> usize {
+        self.0.lock().live
+    }
+
     pub(crate) fn last_log_id(&self) -> Option<LogId> {
         self.0.lock().last()
     }

@@ -16,7 +16,28 @@ use hathi_dcs::{BoottimeTimer, boottime};
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
+use std::time::Duration;
 use tokio::sync::{Notify, broadcast};
+
+/// Entries that stay after a snapshot: about those of one failover. A member that has missed more gets the snapshot.
+pub(crate) const KEPT_ENTRIES: u64 = 32;
+/// Size of the log beyond which a snapshot is due.
+pub(crate) const SHORT_LOG_BYTES: usize = 128 << 10;
+/// Delay of that snapshot. The log grows most during a failover, which must not wait for the snapshot's syncs.
+const SNAPSHOT_DELAY: Duration = Duration::from_secs(3);
+
+/// Limits the log by its size, because it is in memory. openraft counts only entries, and one may hold the whole history.
+async fn keep_log_short(node: Arc<RaftNode>) {
+    loop {
+        let applied = node.state.copy().applied.map_or(0, |id| id.index);
+        node.state.wait_until_applied(applied + KEPT_ENTRIES).await;
+        if node.log.size() > SHORT_LOG_BYTES {
+            tokio::time::sleep(SNAPSHOT_DELAY).await;
+            // Fails only if the engine has ended.
+            let _ = node.engine.trigger().snapshot().await;
+        }
+    }
+}
 
 impl RaftNode {
     /// Starts the member. Must be called on the runtime on which the member is to run.
@@ -67,8 +88,8 @@ impl RaftNode {
             replication_lag_threshold: 1_500,
             snapshot_policy: openraft::SnapshotPolicy::LogsSinceLast(1_000),
             snapshot_max_chunk_size: 256 << 10,
-            max_in_snapshot_log_to_keep: 200,
-            purge_batch_size: 64,
+            max_in_snapshot_log_to_keep: KEPT_ENTRIES,
+            purge_batch_size: 1,
             // The module `election` sends heartbeats and starts elections.
             enable_heartbeat: false,
             enable_elect: false,
@@ -146,6 +167,7 @@ impl RaftNode {
                 membership::apply_for_seat(&member)
             );
         });
+        hathi_tasks::spawn(keep_log_short(node.clone()));
         hathi_tasks::spawn(membership::maintain(node.clone()));
         hathi_tasks::spawn(election::leave_primary(node.clone(), changes));
         hathi_tasks::spawn(election::watch_leader(node.clone(), election_timer));

@@ -241,6 +241,24 @@ async fn compaction_loses_nothing() {
     assert_eq!(view.config.and_then(|c| c.value["n"].as_u64()), Some(1_299));
 }
 
+/// They are far fewer than those after which openraft takes a snapshot by itself.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn large_entries_do_not_stay_in_memory() {
+    use crate::start::{KEPT_ENTRIES, SHORT_LOG_BYTES};
+    let group = Group::start(3).await;
+    let store = group.store(0, "a", Timing::default());
+    let long = "x".repeat(SHORT_LOG_BYTES / 16);
+    for n in 0..3 * KEPT_ENTRIES {
+        let config = [("n".into(), n.into()), ("long".into(), long.clone().into())];
+        store
+            .write_config(&config.into_iter().collect(), Expect::Anything, soon())
+            .await
+            .expect("up");
+    }
+    let is_short = |n| (group.node(n).log.entries_after(None).len() as u64) < 2 * KEPT_ENTRIES;
+    super::until("each log is cut", || (0..3).all(is_short).then_some(())).await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_network_address_needs_a_secret() {
     let dir = tempfile::tempdir().expect("a directory");
