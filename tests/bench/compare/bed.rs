@@ -15,7 +15,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// The major version to which a cluster is upgraded.
 const NEXT_MAJOR: u32 = 17;
@@ -32,6 +32,8 @@ pub struct Bed {
     pub is_reused: bool,
     /// The changes of the leader that the rows on memory have made.
     pub changes: usize,
+    /// When the cluster was ready for its first row.
+    pub started: Instant,
     /// The last answer of a wait, for the report of a row that hangs.
     last_seen: RefCell<String>,
     links: Option<DelayedLinks>,
@@ -54,14 +56,23 @@ impl Bed {
             (scene.megabytes, scene.databases) = (scene.megabytes.min(15), scene.databases.min(2));
         }
         // Tables also have their WAL, and the old data that a restore keeps.
-        let needed = scene.members as u64 * u64::from(3 * scene.megabytes + 10 * scene.databases);
+        let needed = scene.members as u64 * u64::from(4 * scene.megabytes + 10 * scene.databases);
         let disk = rustix::fs::statvfs(std::env::temp_dir()).expect("the temporary directory");
         assert!((disk.f_bavail * disk.f_frsize) >> 20 > needed, "TMPDIR lacks {needed} MB");
         let links = (scene.round_trip_ms > 0).then(|| DelayedLinks::lay(&network).expect("links"));
         let cluster = Cluster::prepare(options(scene, agent, program, &network)).await;
-        let (is_reused, changes, last_seen) = (true, 0, RefCell::default());
-        let mut bed =
-            Self { cluster, network, scene, agent, is_smoke, is_reused, changes, last_seen, links };
+        let mut bed = Self {
+            cluster,
+            network,
+            scene,
+            agent,
+            is_smoke,
+            is_reused: true,
+            changes: 0,
+            started: Instant::now(),
+            last_seen: RefCell::default(),
+            links,
+        };
         bed.start_agents();
         let primary = bed.cluster.healthy().await;
         if scene.has_witness && agent == Agent::Hathi {
@@ -75,7 +86,7 @@ impl Bed {
         bed.await_row(primary, "SELECT 1 WHERE current_setting('fsync') = 'on'").await;
         let timeline = "SELECT 1 FROM pg_control_checkpoint() WHERE timeline_id >=";
         bed.await_row(primary, &format!("{timeline} {}", scene.timelines)).await;
-        bed
+        Self { started: Instant::now(), ..bed }
     }
 
     fn start_agents(&mut self) {
@@ -228,6 +239,10 @@ fn options(scene: Scene, agent: Agent, program: &Path, network: &Arc<Network>) -
     let buffers = format!("{}MB", (scene.megabytes / 4).max(128));
     options.local = json!({"postgresql": {"parameters": {"shared_buffers": buffers}}});
     options.dcs = json!({"postgresql": {"parameters": {"max_wal_size": "2GB"}}});
+    if scene.megabytes + 8 * scene.databases > 1000 {
+        // All members share one disk, so a copy of gigabytes would make that of the primary seem to hang.
+        options.dcs["primary_disk_timeout"] = json!(120);
+    }
     if scene.has_witness {
         // `hathi init` does not know of the witness yet.
         yaml::merge(

@@ -190,8 +190,8 @@ impl Scene {
         self.row("return", "A former primary returns", Step::Return, budget).through("agent")
     }
 
-    fn idle(self) -> Row {
-        self.row("idle", "Processor time of an idle member", Step::Idle, 25.)
+    fn idle(self, budget: f64) -> Row {
+        self.row("idle", "Processor time of an idle member", Step::Idle, budget)
             .through("agent")
             .once()
     }
@@ -265,7 +265,7 @@ fn topologies() -> Vec<Row> {
     rows.extend([
         nine.command("list", "@", 1.).beside(Peer::Patroni(2.)),
         nine.get("/cluster").beside(Peer::Patroni(0.5)),
-        nine.idle().at_most(6.),
+        nine.idle(25.).at_most(6.),
     ]);
     rows
 }
@@ -474,9 +474,9 @@ fn costs() -> Vec<Row> {
         scene
             .script("first-commit", "A new cluster's first commit", "from_nothing", 6.)
             .through("init"),
-        scene.idle().beside(Peer::Patroni(25.)).at_most(6.),
-        memory(10, 20.),
-        Row { usual: Some("costs/memory-10".to_owned()), ..memory(200, 280.) },
+        scene.idle(50.).beside(Peer::Patroni(25.)).at_most(6.),
+        memory(10, 16.),
+        Row { usual: Some("costs/memory-10".to_owned()), ..memory(200, 275.) },
         pgbench.through("SQL").beside(Peer::Reference("bare_pgbench", 22.)),
     ]
 }

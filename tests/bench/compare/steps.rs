@@ -1,14 +1,21 @@
 //! One round of each kind of measurement. A round that cannot give a true figure panics.
 
 use crate::bed::Bed;
-use crate::faults::{self, Fault};
+use crate::faults;
 use crate::rows::Step;
+use hathi_test_support::Agent;
+use hathi_test_support::fast_failover::looks_protected;
+use hathi_test_support::network::Traffic;
 use hathi_test_support::process::{belonging_to, cpu_seconds};
 use std::time::{Duration, Instant};
 use tokio::time::sleep;
 
 /// Two whole cycles of an agent.
 const IDLE_DURATION: Duration = Duration::from_secs(20);
+
+/// The age of a cluster by which its members have tried their logins to each other. They repeat that only every ten
+/// minutes, so it would weigh thirty times too much in [`IDLE_DURATION`].
+const SETTLED_AGE: Duration = Duration::from_secs(35);
 
 pub async fn measure(bed: &mut Bed, step: &Step) -> f64 {
     match *step {
@@ -71,7 +78,9 @@ async fn get(bed: &Bed, path: &str, clients: usize) -> f64 {
 
 async fn idle(bed: &Bed) -> f64 {
     bed.ready().await;
-    sleep(Duration::from_secs(3)).await;
+    let settles = bed.agent == Agent::Hathi && !bed.is_smoke;
+    let left = SETTLED_AGE.checked_sub(bed.started.elapsed()).filter(|_| settles);
+    sleep(left.unwrap_or_default().max(Duration::from_secs(3))).await;
     let dirs = bed.cluster.nodes.iter().map(|node| node.dir.as_path());
     let dirs = dirs.chain(bed.cluster.etcd.as_ref().map(|etcd| etcd.dir()));
     let is_agent = |pid: &u32| {
@@ -84,13 +93,22 @@ async fn idle(bed: &Bed) -> f64 {
     (used() - before) / began.elapsed().as_secs_f64() * 3600. / bed.scene.members as f64
 }
 
-/// A failover takes many times as long as a switchover, so only one change in twenty is one. Its agents live on.
+/// After a series of failovers, fast failover rests for a ttl. So only one change in 25 is a failover, and the switchovers
+/// run during the rest. The agents live on.
 async fn memory(bed: &mut Bed, changes: usize) -> f64 {
     while bed.changes < changes {
-        if bed.changes % 20 == 1 {
-            faults::outage(bed, Fault::CutOff).await;
+        if bed.changes % 25 == 1 {
+            let old = bed.ready().await;
+            bed.network.cut(&bed.network.isolation(old, Traffic::All));
+            bed.until(async || match bed.cluster.leader().await {
+                Ok(leader) if leader == old => Err("no other leader".to_owned()),
+                other => other,
+            })
+            .await;
+            bed.network.heal_all();
         } else {
-            faults::switch_over(bed, bed.ready().await).await;
+            let old = bed.until(async || looks_protected(&bed.cluster).await).await;
+            faults::switch_over(bed, old).await;
         }
         bed.changes += 1;
     }
