@@ -281,6 +281,8 @@ async fn connect(host: &str, port: u16) -> Result<(Box<dyn ByteStream>, PeerAddr
     }
     let stream = tokio::net::TcpStream::connect((host, port)).await.map_err(no_response)?;
     let peer = stream.peer_addr().map_err(no_response)?;
+    // The login follows the last message of the TLS handshake, and must not wait for its acknowledgement.
+    stream.set_nodelay(true).map_err(no_response)?;
     // Without it a lost machine is noticed later.
     let _ = enable_keepalive(&stream);
     Ok((Box::new(stream), PeerAddress::Tcp(peer)))
