@@ -7,7 +7,7 @@ use crate::ports::announcer::Announcer;
 use crate::ports::clock::{RealClock, TaskSpawner};
 use crate::ports::dcs_failures::DcsFailures;
 use crate::ports::event_sources::{
-    Signals, publish_leaders, reconnect_standby, serve_reload_requests, watch_dcs,
+    Signals, expect_leaders, publish_leaders, reconnect_standby, serve_reload_requests, watch_dcs,
 };
 use crate::ports::instrumented_dcs::InstrumentedDcs;
 use crate::ports::peers::HttpPeers;
@@ -498,6 +498,7 @@ fn start_member_tasks(agent: &Agent, signals: Signals, replace_requests: Signal)
         "reconnection",
         reconnect_standby(dcs.clone(), postgres.clone(), local.name.clone()),
     );
+    tasks.spawn("early logins", expect_leaders(dcs.clone(), postgres.clone(), local.name.clone()));
     tasks.spawn(
         "known members",
         crate::services::known_members_file::save_changes(

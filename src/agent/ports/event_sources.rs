@@ -3,7 +3,7 @@
 use crate::active_config::ActiveConfig;
 use crate::ports::publisher::Publisher;
 use futures::StreamExt;
-use hathi_dcs::{Change, Dcs, MemberName};
+use hathi_dcs::{Change, ClusterView, Dcs, Deadline, Freshness, MemberName};
 use hathi_ha::Events;
 use hathi_model::event::Event;
 use hathi_model::ports::Configuration;
@@ -17,6 +17,9 @@ use tokio::sync::Notify;
 
 /// The time between the answer to `POST /reload` and the reload, in milliseconds; at most half of `loop_wait`.
 const RELOAD_DELAY_MS: u64 = 1_000;
+
+/// An election between near members is over by then, and would only be slowed by further logins.
+const SHORT_ELECTION: Duration = Duration::from_millis(100);
 
 /// Sends every change in the DCS to the HA loop.
 pub async fn watch_dcs(dcs: Arc<dyn Dcs>, events: Events) {
@@ -57,6 +60,32 @@ pub async fn reconnect_standby(dcs: Arc<dyn Dcs>, postgres: LocalPostgres, me: M
             postgres.follower.reconnect_to(&name).await;
         }
     }
+}
+
+/// Lets this member log in to the next leader while an election lasts.
+pub async fn expect_leaders(dcs: Arc<dyn Dcs>, postgres: LocalPostgres, me: MemberName) {
+    let mut changes = dcs.watch();
+    while let Some(change) = changes.next().await {
+        if !matches!(change, Change::Leader) {
+            continue;
+        }
+        tokio::time::sleep(SHORT_ELECTION).await;
+        if let Ok(view) = dcs.load(Freshness::Watched, Deadline::in_ms(1_000)).await
+            && let Some(conn_url) = probable_leader(&view, &me)
+        {
+            postgres.rewinder.log_in_early(conn_url).await;
+        }
+    }
+}
+
+/// Returns the `conn_url` of the only other member that is likely to take the free lock.
+fn probable_leader<'a>(view: &'a ClusterView, me: &MemberName) -> Option<&'a str> {
+    let requested = view.pending_failover().and_then(|it| it.value.candidate.as_ref());
+    let voters = view.sync.iter().flat_map(|it| &it.value.voters);
+    let others = requested.map_or_else(|| Vec::from_iter(voters), |it| vec![it]);
+    let mut others = others.into_iter().filter(|name| *name != me);
+    let only = others.next().filter(|_| view.leader.is_none() && others.next().is_none())?;
+    view.member(only)?.data.conn_url.as_deref()
 }
 
 /// SIGTERM, SIGINT and SIGHUP, held from the start on.

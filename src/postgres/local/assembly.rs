@@ -66,7 +66,7 @@ pub struct LocalPostgres {
     pub delta_copier: Arc<DeltaCopier>,
     pub page_lsns: Arc<PageLsnService>,
     pub(crate) cloner: Arc<Cloner>,
-    pub(crate) rewinder: Arc<Rewinder>,
+    pub rewinder: Arc<Rewinder>,
     pub(crate) bootstrapper: Arc<Bootstrapper>,
     pub observer: Arc<Observer>,
     pub follower: Arc<Follower>,
@@ -108,7 +108,8 @@ impl LocalPostgres {
             server, data_dir, supervisor, config_files, copy_status, copy_target, delta_copier
         });
         let rewinder = wire!(Rewinder {
-            server, data_dir, supervisor, monitor, config_files, archiver, single_user, copy_target
+            server, data_dir, supervisor, monitor, config_files, archiver, single_user, copy_target;
+            early_logins: None.into()
         });
         let bootstrapper = wire!(Bootstrapper {
             server, callbacks, data_dir, supervisor, monitor, config_files, starter, single_user, copy_target

@@ -116,6 +116,29 @@ async fn the_history_of_a_leader_waits_for_its_promotion() {
     assert!(history.unwrap().in_recovery, "the wait has an end");
 }
 
+/// A question uses the logins from before the promotion, and no later one does.
+#[tokio::test(flavor = "multi_thread")]
+async fn the_history_is_asked_over_the_early_logins() {
+    let (alpha, beta) = Node::pair().await;
+    let leader = beta.upstream();
+    let mut early = Box::pin(alpha.pg.rewinder.log_in_early(&leader.conn_url));
+    let sender = "FROM pg_stat_replication WHERE application_name = 'hathi'";
+    let has_senders = async |count| beta.sql(&format!("SELECT count(*) {sender}")).await == count;
+    tokio::select! {
+        () = &mut early => panic!("no early login"),
+        () = eventually("alpha logs in", async || has_senders("1").await) => {}
+    }
+    // This keeps the logins beyond their time.
+    drop(early);
+    beta.pg.promote(&[], soon()).await.unwrap();
+    for _ in 0..2 {
+        let history = alpha.pg.source_history(&leader, soon()).await.unwrap();
+        assert_eq!((history.in_recovery, history.timeline), (false, Timeline(2)));
+        assert_eq!((history.ends.len(), history.rewind_login_error), (1, None));
+        eventually("no login is left", async || has_senders("0").await).await;
+    }
+}
+
 /// A standby without a stream is observed, and gets its names, without a replication connection.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_candidate_is_prepared_over_the_open_session() {

@@ -2,6 +2,7 @@
 //! possible source.
 
 use crate::rewind::Rewinder;
+use crate::rewind::early_logins::{EarlyLogins, early_or, targets};
 use chrono::{DateTime, Local};
 use hathi_dcs::{Deadline, Lsn, SystemId, Timeline};
 use hathi_model::effects::PgError;
@@ -136,15 +137,21 @@ impl Rewinder {
         let own = self.data_dir.last_state().and_then(|disk| disk.control?.system_id);
         let mut last = SqlError::Other("no host".into());
         let mut in_recovery = None;
-        let logins = ConnectTarget::remote(&address, settings.rewind_login(), 2000);
-        let links = ConnectTarget::remote(&address, &settings.replication, 0);
-        let count = u32::try_from(logins.len().max(1)).unwrap_or(1);
-        for (at, (target, link)) in (0..).zip(logins.iter().zip(&links)) {
+        let hosts = targets(&settings, &address);
+        let count = u32::try_from(hosts.len().max(1)).unwrap_or(1);
+        for (at, (target, link)) in (0..).zip(&hosts) {
             // A host that does not answer leaves time for the others.
             let share = by.left() / count.saturating_sub(at).max(1);
             let share = u64::try_from(share.as_millis()).unwrap_or(u64::MAX);
             let by = by.earlier(Deadline::in_ms(share));
-            let history = query_history(target, link, own.as_ref(), until, by).await;
+            let early = self.early_logins.lock().take_if(|it| it.conn_url == source.conn_url);
+            let was_early = early.is_some();
+            let mut history = query_history(target, link, early, own.as_ref(), until, by).await;
+            // The server may have ended an early login since.
+            let is_whole = history.as_ref().is_ok_and(|it| it.rewind_login_error.is_none());
+            if was_early && !is_whole && !by.left().is_zero() {
+                history = query_history(target, link, None, own.as_ref(), until, by).await;
+            }
             let is_refused = history.as_ref().is_err_and(SqlError::is_wrong_password);
             if !source.remote && (is_refused || history.is_ok()) {
                 self.server.active_settings.note_upstream_login(is_refused);
@@ -192,12 +199,16 @@ fn format_iso_time(at: DateTime<Local>) -> String {
 async fn query_history(
     target: &ConnectTarget,
     link: &ConnectTarget,
+    early: Option<EarlyLogins>,
     own: Option<&SystemId>,
     until: Deadline,
     by: Deadline,
 ) -> Result<SourceHistory, SqlError> {
-    let for_rewind = async { Ok(query_host(target, by).await) };
-    let for_stream = query_wal_sender(link, own, until, by);
+    let (early_link, early_session) = early.map(|it| (it.link, it.session)).unzip();
+    let session = early_or(early_session, Session::open(target, by), by);
+    let link = early_or(early_link, ReplicationConnection::open(link, by), by);
+    let for_rewind = async { Ok(async { query_host(session.await?, by).await }.await) };
+    let for_stream = async { query_wal_sender(link.await?, own, until, by).await };
     let (history, for_rewind) = tokio::try_join!(for_stream, for_rewind)?;
     Ok(match for_rewind {
         Ok((checkpoint_timeline, oldest)) => {
@@ -208,19 +219,16 @@ async fn query_history(
 }
 
 async fn query_wal_sender(
-    link: &ConnectTarget,
+    mut link: ReplicationConnection,
     own: Option<&SystemId>,
     until: Deadline,
     by: Deadline,
 ) -> Result<SourceHistory, SqlError> {
-    let mut link = ReplicationConnection::open(link, by).await?;
-    // In this order: a server that is promoted in between must not pass for a primary on its old timeline.
-    let mut in_recovery = link.is_in_recovery(by).await?;
+    let (mut in_recovery, mut identity) = link.recovery_and_identity(by).await?;
     while in_recovery && !until.left().is_zero() {
         tokio::time::sleep(PROMOTION_POLL).await;
-        in_recovery = link.is_in_recovery(by).await?;
+        (in_recovery, identity) = link.recovery_and_identity(by).await?;
     }
-    let identity = link.identify(by).await?;
     if let (Some(own), Some(theirs)) = (own, &identity.system_id)
         && own != theirs
     {
@@ -248,10 +256,9 @@ async fn query_wal_sender(
 
 /// Returns the timeline of the last checkpoint, and the beginning of the oldest WAL.
 async fn query_host(
-    target: &ConnectTarget,
+    session: Session,
     by: Deadline,
 ) -> Result<(Option<Timeline>, Option<Lsn>), SqlError> {
-    let session = Session::open(target, by).await?;
     let row = session.row("SELECT timeline_id FROM pg_control_checkpoint()", by).await?;
     let timeline = row.try_get(0).ok().flatten().and_then(|text| text.parse().ok()).map(Timeline);
     // A user without the right to list the directory gets no answer, and the check continues without it.

@@ -1,6 +1,7 @@
 //! Runs pg_rewind, which returns a diverged data directory to the history of another server.
 
 pub mod divergence;
+mod early_logins;
 mod file_check;
 
 use crate::basebackup::option_word;
@@ -50,6 +51,7 @@ pub struct Rewinder {
     pub archiver: Arc<Archiver>,
     pub single_user: Arc<SingleUserMode>,
     pub copy_target: Arc<CopyTarget>,
+    pub early_logins: parking_lot::Mutex<Option<early_logins::EarlyLogins>>,
 }
 
 impl Rewinder {

@@ -53,7 +53,25 @@ impl ReplicationConnection {
     }
 
     pub async fn identify(&mut self, by: Deadline) -> Result<SystemIdentity, SqlError> {
-        let rows = within(by, self.query("IDENTIFY_SYSTEM")).await?;
+        Self::parse_identity(&within(by, self.query("IDENTIFY_SYSTEM")).await?)
+    }
+
+    /// Does [`Self::is_in_recovery`] and [`Self::identify`] in one round trip, and in this order: a server that is promoted
+    /// in between must not pass for a primary on its old timeline. After an error the connection must be dropped.
+    pub async fn recovery_and_identity(
+        &mut self,
+        by: Deadline,
+    ) -> Result<(bool, SystemIdentity), SqlError> {
+        let work = async {
+            let commands = ["SHOW transaction_read_only", "IDENTIFY_SYSTEM"];
+            self.0.send(|out| commands.iter().try_for_each(|it| frontend::query(it, out))).await?;
+            let in_recovery = self.answer().await?.concat() != [Some("off".to_owned())];
+            Ok((in_recovery, Self::parse_identity(&self.answer().await?)?))
+        };
+        within(by, work).await
+    }
+
+    fn parse_identity(rows: &[Vec<Option<String>>]) -> Result<SystemIdentity, SqlError> {
         let column = |at: usize| rows.first().and_then(|row| row.get(at)?.clone());
         let system_id = column(0).as_deref().and_then(SystemId::parse);
         let timeline = column(1).and_then(|text| text.parse().ok()).map(Timeline);
