@@ -263,12 +263,6 @@ impl Heartbeats {
         names_since(&self.state.lock().pinged_at, since)
     }
 
-    fn have_all_pinged(&self, view: &ClusterView, since: Millis) -> bool {
-        let state = self.state.lock();
-        let mut standbys = view.members.iter().filter(|it| Some(&it.name) != view.leader_name());
-        standbys.all(|it| state.pinged_at.get(&it.name) >= Some(&since))
-    }
-
     /// Begins to watch the winner of an election. The cycle that has seen it may be waiting for its promotion.
     async fn catch_up(&self, ports: &Ports) {
         let is_due = |state: &SharedState| {

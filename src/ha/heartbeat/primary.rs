@@ -70,17 +70,8 @@ pub async fn watch_standbys(
         unheard_rounds = if may_be_revoked { unheard_rounds + 1 } else { 0 };
         let gave_way = lease.gives_way() && settings.fast_failover == FastFailoverMode::On;
         let had_lease = lease.until(now).is_some();
+        let mut round_end = ports.clock.sleep_until(now.plus(round_ms)).fuse();
         let end = Deadline(now.plus(round_ms));
-        // A round that can find nothing is slept through, because wake-ups are what an idle primary costs.
-        let skips_next = armed_at < silent_since
-            && had_lease
-            && !gave_way
-            && rewrite.is_terminated()
-            && isolation.rounds == 0
-            && !is_lease_over(lease, &settings, end.0)
-            && heartbeats.have_all_pinged(&view, end.0.minus(SILENT_ROUNDS * round_ms));
-        let wake_at = end.0.plus(if skips_next { round_ms } else { 0 });
-        let mut round_end = ports.clock.sleep_until(wake_at).fuse();
         let mut watch =
             std::pin::pin!(standby_watch::run_round(ports, heartbeats, events, &view, end).fuse());
         loop {
@@ -99,10 +90,6 @@ pub async fn watch_standbys(
                 },
                 () = round_end => break,
             }
-        }
-        if skips_next {
-            let heard = heartbeats.heard_since(end.0);
-            heartbeats.state.lock().standby_watch.begin_round(&heard);
         }
         // Without a lease the cycles decide, and an isolated primary stays so until they have.
         if lease.until(ports.clock.now()).is_none() {

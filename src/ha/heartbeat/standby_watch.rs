@@ -75,9 +75,8 @@ impl StandbyWatch {
         all.map(|(name, begun)| (name.clone(), begun - 1)).collect()
     }
 
-    /// `heard`: the standbys that have given a sign of life since the round began, if it is counted late.
-    pub fn begin_round(&mut self, heard: &[MemberName]) {
-        for (_, begun) in self.0.iter_mut().filter(|(name, _)| !heard.contains(name)) {
+    fn begin_round(&mut self) {
+        for begun in self.0.values_mut() {
             *begun = begun.saturating_add(1);
         }
     }
@@ -106,7 +105,7 @@ pub async fn run_round(
 ) {
     let missed = {
         let mut state = heartbeats.state.lock();
-        state.standby_watch.begin_round(&[]);
+        state.standby_watch.begin_round();
         state.standby_watch.missed(ASK_ROUNDS)
     };
     if missed.values().any(|rounds| *rounds >= SUSPECT_ROUNDS) {
@@ -171,33 +170,6 @@ mod tests {
         assert!(!is_watched(Some("race_backoff"), |_| {}));
         assert!(!is_watched(None, |it| it.settings.fast_failover = FastFailoverMode::Observe));
         assert!(!is_watched(None, |it| it.pg.replication.senders[0].sync_state = "async".into()));
-    }
-
-    /// Each poll is one sleep of the primary.
-    #[test]
-    fn the_rounds_that_an_idle_primary_sleeps_through_are_counted() {
-        use futures::FutureExt;
-        let (scene, heartbeats) = watching(None, |it| {
-            it.sleeps = Some(|_| {});
-            it.sleeps_yield = true;
-        });
-        let ((events, _queue), ports, me) = (Events::new(), scene.ports(), "a".into());
-        let round_ms = crate::heartbeat::round_ms(&ports, &heartbeats);
-        block_on(heartbeats.lease.acquire(&ports, Deadline(scene.now().plus(1)))).unwrap();
-        let watch = crate::heartbeat::primary::watch_standbys(&ports, &heartbeats, &events, &me);
-        let mut watch = Box::pin(watch);
-        let mut sleep = |has_pings: bool| {
-            let began = scene.now();
-            for member in scene.view().members.into_iter().filter(|_| has_pings) {
-                let ping = Ping { from: member.name, has_missed: false };
-                heartbeats.answer(Some(ping), began.plus(round_ms * 3 / 2));
-            }
-            assert!(watch.as_mut().now_or_never().is_none());
-            let missed = heartbeats.state.lock().standby_watch.missed(0).into_values().sum::<u64>();
-            (scene.now().since(began) / round_ms, missed)
-        };
-        assert_eq!([true; 6].map(&mut sleep), [0, 1, 1, 1, 2, 2].map(|rounds| (rounds, 0)));
-        assert_eq!([false; 3].map(&mut sleep), [(2, 2), (1, 3), (1, 4)]);
     }
 
     /// The clock does not move in this test.
