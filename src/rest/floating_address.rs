@@ -6,6 +6,7 @@
 
 use serde::{Deserialize, Serialize};
 use std::net::{IpAddr, SocketAddr};
+use std::os::{linux::net::SocketAddrExt, unix};
 
 /// Returns the path of the router's socket. Its first byte is zero, which makes the name abstract for tokio. Like the
 /// address, it belongs to one network namespace.
@@ -17,6 +18,12 @@ pub fn socket_name(address: IpAddr) -> String {
 /// router has to check who listens.
 pub fn agent_socket_name(address: IpAddr) -> String {
     format!("\0hathi-agent/{address}")
+}
+
+/// Returns the abstract socket on which the holder's agent gets one [`Connection`] in each datagram. Any local user can
+/// send there, and so cause a prompt, which does nothing to a connection that lives.
+pub fn openings_socket(address: IpAddr) -> std::io::Result<unix::net::SocketAddr> {
+    unix::net::SocketAddr::from_abstract_name(format!("hathi-openings/{address}"))
 }
 
 /// The only target that the agent serves on that socket.

@@ -1,8 +1,8 @@
 //! Keeps the client connections of the floating address known on every member, so that they outlive no server.
 //!
 //! ```text
-//!  the holder:   kernel ─► list ─► /events?select=connections ─┐
-//!  the others:                                      known ◄────┘
+//!  the holder:   kernel, router ─► list ─► /events?select=connections ─┐
+//!  the others:                                              known ◄────┘
 //!  each member:  known, but not in the first list of the next holder ─► lost ─► its router, which prompts the clients
 //! ```
 //! Every member's router prompts them. So it does not matter who the next holder is, or whether it has seen the list.
@@ -15,16 +15,22 @@ use hathi_dcs::Deadline;
 use hathi_process::tcp_sockets;
 use hathi_rest::cluster::host_and_port;
 use hathi_rest::event_stream::{EventReader, StreamMessage};
-use hathi_rest::floating_address::{Connection, ConnectionChanges, MAX_CONNECTIONS, RouterStatus};
+use hathi_rest::floating_address::{
+    Connection, ConnectionChanges, MAX_CONNECTIONS, RouterStatus, openings_socket,
+};
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::net::UnixDatagram;
 use tokio::sync::watch;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-/// Time between two lists. The death of the machine can miss a connection that is younger.
+/// Time between two lists of the kernel. The router reports the connections that are opened in between.
 const INTERVAL: Duration = Duration::from_millis(400);
+/// Limits for a flood of those reports: the number that is read at once, and the time between two reads.
+const MAX_REPORTS: usize = 512;
+const REPORT_INTERVAL: Duration = Duration::from_millis(1);
 /// Time in milliseconds after which the agent reconnects to a silent holder. It sends a comment every 5 s.
 const SILENCE_MS: u64 = 12_000;
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
@@ -117,24 +123,61 @@ async fn list_own(
     known: &mut BTreeSet<Connection>,
     shared: &ClientConnections,
 ) -> Result<(), Failure> {
+    // Another process may have the name, and the lists must not depend on that.
+    let openings = bind_openings(address).inspect_err(|why| {
+        tracing::warn!("the router cannot tell of new connections to {address}: {why}");
+    });
+    let mut young = Vec::new();
     loop {
+        // The kernel does not list a connection before its handshake has ended, so a young one stays for one more list.
         let list = hathi_tasks::spawn_blocking(move || {
             let sockets = tcp_sockets::list(address, Some(port))?;
-            let sockets = sockets.iter().take(MAX_CONNECTIONS);
-            let mut list = Vec::from_iter(sockets.map(|socket| Connection(socket.peer(), port)));
-            list.sort_unstable();
-            Ok::<_, std::io::Error>(ConnectionList::from(list))
+            let listed = sockets.iter().map(|socket| Connection(socket.peer(), port));
+            Ok::<_, std::io::Error>(BTreeSet::from_iter(listed.chain(young).take(MAX_CONNECTIONS)))
         });
-        let (list, last) = (list.await??, shared.own.borrow().clone());
-        match &last {
-            Some(last) => apply(known, ConnectionChanges::between(last, &list)),
-            None => replace(known, &list, shared),
+        let (mut list, next_at) = (list.await??, Instant::now() + INTERVAL);
+        young = Vec::new();
+        loop {
+            publish(list.iter().copied().collect(), known, shared);
+            // Each publication passes over the whole list.
+            sleep(REPORT_INTERVAL * (1 + list.len() as u32 / 500)).await;
+            let opened = tokio::select! {
+                biased;
+                () = sleep_until(next_at) => break,
+                Some(opened) = async { receive(openings.as_ref().ok()?).await } => opened,
+            };
+            let opened = opened.into_iter().filter(|it| it.1 == port);
+            young.extend(opened.filter(|it| list.len() < MAX_CONNECTIONS && list.insert(*it)));
         }
-        if last.as_ref() != Some(&list) {
-            shared.own.send_replace(Some(list));
-        }
-        sleep(INTERVAL).await;
     }
+}
+
+fn publish(list: ConnectionList, known: &mut BTreeSet<Connection>, shared: &ClientConnections) {
+    let last = shared.own.borrow().clone();
+    match &last {
+        Some(last) => apply(known, ConnectionChanges::between(last, &list)),
+        None => replace(known, &list, shared),
+    }
+    if last.as_ref() != Some(&list) {
+        shared.own.send_replace(Some(list));
+    }
+}
+
+fn bind_openings(address: IpAddr) -> std::io::Result<UnixDatagram> {
+    let socket = std::os::unix::net::UnixDatagram::bind_addr(&openings_socket(address)?)?;
+    socket.set_nonblocking(true)?;
+    UnixDatagram::from_std(socket)
+}
+
+/// Waits for the router's report of a connection, and returns all that are there. The future may be dropped.
+async fn receive(socket: &UnixDatagram) -> Option<Vec<Connection>> {
+    socket.readable().await.ok()?;
+    let mut text = [0; 128];
+    let reports = std::iter::from_fn(|| {
+        let length = socket.try_recv(&mut text).ok()?;
+        Some(serde_json::from_slice::<Connection>(text.get(..length)?))
+    });
+    Some(reports.take(MAX_REPORTS).flatten().collect())
 }
 
 async fn read_events(

@@ -28,16 +28,31 @@ const HOP_LIMIT: u8 = 64;
 /// Lists that are prompted at the same time. Each change of the holder causes two.
 const MAX_LISTS: usize = 16;
 
-/// The prompts that are still to be sent. Dropping it ends them.
+/// The prompts that are still to be sent, and the report of new connections. Dropping it ends them.
 #[derive(Debug)]
 pub struct Clients {
     address: IpAddr,
     prompts: JoinSet<()>,
+    openings: JoinSet<()>,
 }
 
 impl Clients {
     pub fn new(address: IpAddr) -> Self {
-        Self { address, prompts: JoinSet::new() }
+        Self { address, prompts: JoinSet::new(), openings: JoinSet::new() }
+    }
+
+    /// Begins to tell the agent of each new connection.
+    pub fn report_openings(&mut self) {
+        let address = self.address;
+        self.end_reports();
+        self.openings.spawn(async move {
+            let Err(why) = super::openings::report(address).await;
+            tracing::warn!("the other members learn late of new connections to {address}: {why}");
+        });
+    }
+
+    pub fn end_reports(&mut self) {
+        self.openings = JoinSet::new();
     }
 
     /// Ends each connection that this machine has on the address, and returns them. The resets leave only while the

@@ -13,6 +13,7 @@
 mod clients;
 mod interface;
 mod neighbours;
+mod openings;
 mod plan;
 mod status_socket;
 
@@ -288,11 +289,13 @@ impl Holder {
                 }
                 if is_new {
                     tracing::info!("took the floating address {address} on {}", interface.name);
+                    self.clients.report_openings();
                 }
                 self.neighbours = Some(neighbours);
             }
             (Step::Release, _) => {
                 let was_held = self.neighbours.take().is_some();
+                self.clients.end_reports();
                 self.clients.reset_all().await;
                 let was_removed =
                     interface::release(address).await.map_err(failed("it cannot be removed"))?;

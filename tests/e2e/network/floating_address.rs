@@ -15,7 +15,7 @@ use hathi_test_support::process::{Process, tail};
 use hathi_test_support::sql::{self, Session};
 use hathi_test_support::wait::{self, PATIENCE};
 use hathi_test_support::yaml::{self, SCOPE};
-use hathi_test_support::{Cluster, ClusterOptions, Network, Store, osuser, program, stall};
+use hathi_test_support::{Cluster, ClusterOptions, Network, Store, osuser, program, rest, stall};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 use std::collections::HashSet;
@@ -222,6 +222,23 @@ impl FloatingTest {
         stays.await.unwrap_or_else(|why| panic!("{why}"));
     }
 
+    /// Checks that the other members hear of a connection that is too brief for the kernel's list.
+    async fn holder_reports_connection_at_once(&self) {
+        let log = self.cluster.dir().join("connections.log");
+        let holder = self.cluster.nodes[self.primary].rest();
+        let mut curl = Command::new("curl");
+        curl.args(["-skN", "--noproxy", "*", "-u", &format!("{}:{}", rest::USER, rest::PASSWORD)]);
+        curl.arg(format!("https://{holder}/events?select=connections"));
+        let _curl = Process::start(curl, &log);
+        let has_heard = |text: &str| tail(&log, usize::MAX).contains(text);
+        self.until("the first list", || has_heard("event: connections")).await;
+        let brief = tokio::net::TcpStream::connect((self.address, PG_PORT)).await.unwrap();
+        let client = json!(brief.local_addr().unwrap()).to_string();
+        brief.set_zero_linger().unwrap();
+        drop(brief);
+        self.until("the report of the connection", || has_heard(&client)).await;
+    }
+
     async fn list_shows(&self, holder: &str) {
         let line = format!("Floating address {}: held by {holder}", self.address);
         let probe = || async {
@@ -315,8 +332,9 @@ async fn switchover_and_dead_machine(network: Arc<Network>, address: IpAddr) {
     test.list_shows(&test.cluster.nodes[next].name).await;
     test.ready().await;
 
+    test.holder_reports_connection_at_once().await;
     let (session, silent) = (test.session().await, test.session().await);
-    // The others learn of a connection within half a second.
+    // The report to the others races with the death, and a busy machine delays it.
     silent.rows("SELECT pg_sleep(1)", PATIENCE).await.unwrap();
     test.excuse(next);
     test.cluster.power_off(next);
