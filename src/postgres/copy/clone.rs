@@ -382,7 +382,10 @@ impl Cloner {
             let mut command = basebackup_command(settings, &info);
             command.args(basebackup_target(settings)).args(&words).args(slot);
             // The copy is written to disk as a whole, before it loses its mark.
-            command.arg("--no-sync").env(DIRECTORY_VARIABLE, &settings.data_dir);
+            command.args(
+                hathi_postgres_data_dir::atomic_files::is_syncfs_reliable().then_some("--no-sync"),
+            );
+            command.env(DIRECTORY_VARIABLE, &settings.data_dir);
             // Without its link the WAL would fill the disk of the data.
             if wal_dir::wal_directory(&settings.basebackup).is_none() {
                 let data_dir = settings.data_dir.clone();

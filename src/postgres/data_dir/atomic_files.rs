@@ -145,6 +145,15 @@ pub fn sync_file_systems(directories: impl IntoIterator<Item = PathBuf>) -> io::
     Ok(())
 }
 
+/// True if [`sync_file_systems`] can replace a sync of each file. Before Linux 5.8 it learns of no failed write.
+pub fn is_syncfs_reliable() -> bool {
+    is_at_least_5_8(&rustix::system::uname().release().to_string_lossy())
+}
+
+fn is_at_least_5_8(release: &str) -> bool {
+    release.split(['.', '-']).map_while(|it| it.parse::<u32>().ok()).ge([5, 8])
+}
+
 /// Writes the data, the WAL and the tablespaces to disk. PostgreSQL's programs would flush the disk once for each file.
 pub fn sync_data(data_dir: &Path) -> io::Result<()> {
     let linked = linked_directories(data_dir).into_iter().map(|(_, target)| target);
@@ -215,6 +224,13 @@ pub fn rename_tree(data_dir: &Path) -> io::Result<PathBuf> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_release_of_linux_is_compared_by_its_numbers() {
+        let releases =
+            ["4.18.0-553.el8_10.x86_64", "5.4.0-42-generic", "5.8.0", "5.14.0-427", "6.1-rc1"];
+        assert_eq!(releases.map(is_at_least_5_8), [false, false, true, true, true]);
+    }
 
     fn modes(path: &Path) -> u32 {
         std::fs::metadata(path).unwrap().mode() & 0o777

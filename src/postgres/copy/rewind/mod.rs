@@ -12,7 +12,7 @@ use hathi_model::effects::PgError;
 use hathi_model::observation::{ControlState, UnfinishedRewind};
 use hathi_model::upstream::{TimelineEnd, Upstream};
 use hathi_pgclient::conninfo::{Conninfo, ServerAddress};
-use hathi_postgres_data_dir::atomic_files::sync_data;
+use hathi_postgres_data_dir::atomic_files::{is_syncfs_reliable, sync_data};
 use hathi_postgres_data_dir::delta_stage::discard_stage;
 use hathi_postgres_data_dir::{major_version, orphaned_processes};
 use hathi_postgres_formats::control_file::ControlFile;
@@ -130,7 +130,11 @@ impl Rewinder {
         let mut is_half_written = unfinished.is_some();
         let result = self.run_rewind(settings, &info, &passfile, &mut is_half_written).await;
         if result.is_ok() {
-            self.data_dir.change(OPERATION, sync_data).await?;
+            // The control file first: after a power cut, a second rewind would trust files that are half on the disk.
+            let sync = |dir: &Path| {
+                hathi_disk::sync(&dir.join("global/pg_control")).and_then(|()| sync_data(dir))
+            };
+            self.data_dir.change(OPERATION, sync).await?;
         }
         if result.is_ok() || !is_half_written {
             // Before the mark goes, because the next agent would take the source's files for the member's own.
@@ -207,7 +211,7 @@ impl Rewinder {
         loop {
             let mut command = Command::new(settings.binary("pg_rewind"));
             // With the first option, pg_rewind reports whether it has begun to write. The caller syncs the result.
-            command.args(["--progress", "--no-sync"]);
+            command.arg("--progress").args(is_syncfs_reliable().then_some("--no-sync"));
             if *is_half_written {
                 // pg_rewind would otherwise run a server on the half written data.
                 command.arg("--no-ensure-shutdown");

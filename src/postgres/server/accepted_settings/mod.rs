@@ -7,7 +7,7 @@ use crate::state::ServerState;
 use crate::supervisor::{PostmasterHooks, Supervisor};
 use hathi_config::ConfigIssue;
 use hathi_dcs::Deadline;
-use hathi_postgres_data_dir::atomic_files::{mode_for, replace_if_changed};
+use hathi_postgres_data_dir::atomic_files::{is_syncfs_reliable, mode_for, replace_if_changed};
 use hathi_postgres_data_dir::blocking::run_blocking;
 use hathi_postgres_formats::file_bytes;
 use hathi_postgres_settings::file_operations::ensure_base;
@@ -104,7 +104,7 @@ impl ParameterChecker {
             // A delta copy needs the summaries.
             adapted.parameters.insert("summarize_wal".into(), "on".into());
         }
-        if accepted.major >= 14 && !has_mounts {
+        if accepted.major >= 14 && !has_mounts && is_syncfs_reliable() {
             // The default flushes the disk once for each file, and each database has three hundred.
             adapted.parameters.entry(RECOVERY_SYNC.into()).or_insert_with(|| "syncfs".into());
         }
