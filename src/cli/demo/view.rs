@@ -60,7 +60,9 @@ pub async fn run(
         }
     };
     is_over.store(true, Ordering::Relaxed);
-    ratatui::restore();
+    // `restore` and the destructor print their errors, which panics if the terminal is gone, and the agents would stay.
+    let _ = std::mem::ManuallyDrop::new(terminal).show_cursor();
+    let _ = ratatui::try_restore();
     outcome
 }
 
