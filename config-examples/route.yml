@@ -42,13 +42,13 @@ haproxy: {}                           # what runs on this machine: haproxy, pgbo
 
 # If you write the balancer's file yourself, instead of with `hathi route --config`:
 # - For connections that wait for a new primary, give HAProxy `retries 100`, `option redispatch 1`, `timeout connect 100ms`,
-#   and a last server that always refuses: `server none 127.0.0.1:1 backup`. Do not set `timeout check` with these: the TLS
-#   handshake of a check would get only the 100 ms, and HAProxy would close the sessions of a healthy primary.
+# and a last server that always refuses: `server none 127.0.0.1:1 backup`. Do not set `timeout check` with these: the TLS
+# handshake of a check would get only the 100 ms, and HAProxy would close the sessions of a healthy primary.
 # - A new member gets one of the spare servers (`server-template ... disabled`); the generated file has three.
 # - The router leaves alone the servers that are in maintenance or drain mode, or have no health check.
 # - PgBouncer needs `pool_mode = transaction`. Do not set its `tcp_user_timeout`, which also disconnects healthy clients
-#   that read slowly. The router must run as PgBouncer's user, and start first, because it writes the included file.
+# that read slowly. The router must run as PgBouncer's user, and start first, because it writes the included file.
 # - Databases with `reads: true` lead to the standbys that have the most common port.
 # - A database that you have paused yourself stays paused. PgBouncer cannot pause one whose name is longer than 61 bytes,
-#   or one that it has forgotten after an hour without use.
+# or one that it has forgotten after an hour without use.
 # - One router can serve both programs, and two routers can serve one.
