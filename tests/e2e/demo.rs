@@ -219,15 +219,13 @@ async fn a_key_hangs_or_kills_the_primary_and_the_events_tell_of_it() {
 #[tokio::test]
 async fn a_closed_terminal_leaves_no_server() {
     let terminal = Terminal(tempfile::tempdir().expect("a directory"));
-    let parent = tempfile::tempdir().expect("a directory");
-    let for_all = std::os::unix::fs::PermissionsExt::from_mode(0o777);
-    std::fs::set_permissions(parent.path(), for_all).expect("its mode");
-    let dir = parent.path().join("demo");
+    let directory = tempfile::tempdir().expect("a directory");
+    let dir = directory.path();
     let demo = [crate::hathi(), "demo", "--nodes", "1", "--dir", dir.to_str().expect("UTF-8")];
     terminal.tmux(&[&["new-session", "-d"], &demo[..]].concat());
     terminal.finds("a leader", |screen| screen.contains(" leads").then_some(())).await;
     drop(terminal);
-    none_belongs_to(&dir).await.expect("nothing goes on");
+    none_belongs_to(dir).await.expect("nothing goes on");
 }
 
 #[test]
