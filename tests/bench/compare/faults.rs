@@ -131,7 +131,9 @@ async fn commit_after(writers: &Writers, moment: Instant) -> Accepted {
 
 /// Kills the primary after it has written WAL that no standby gets. Returns the next primary.
 pub async fn lose_with_last_wal(bed: &mut Bed, writers: &Writers, primary: usize) -> usize {
-    bed.network.cut(&replication(bed, primary));
+    // Without acknowledgements alone, a whole window of WAL would still arrive.
+    let cut = |to| Cut { from: primary, to, what: Traffic::Port(PG_PORT) };
+    bed.network.cut(&Vec::from_iter(bed.standbys(primary).into_iter().map(cut)));
     let unconfirmed =
         "SET synchronous_commit = local; CREATE TABLE lost AS SELECT generate_series(1, 10000)";
     bed.run(primary, unconfirmed).await;
