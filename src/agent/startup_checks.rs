@@ -14,8 +14,9 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Time between two attempts to reach the DCS.
-const RETRY_PAUSE: Duration = Duration::from_secs(1);
+/// Times between two attempts to reach the DCS. The embedded store of a new member fails the first one while it joins.
+const FIRST_PAUSE: Duration = Duration::from_millis(50);
+const LONGEST_PAUSE: Duration = Duration::from_secs(1);
 const ATTEMPT_LIMIT_MS: u64 = 10_000;
 
 /// Returns whether this node comes from Patroni's Raft, and checks that it was paused there. `dynamic` is the copy of
@@ -104,7 +105,7 @@ pub async fn wait_for_member_records(dcs: &Arc<dyn Dcs>) {
 pub async fn wait_for_dcs(dcs: &Arc<dyn Dcs>, data_dir: &Path) -> ClusterView {
     // It is normal that a new node waits for the other members of an embedded store, which logs who is missing.
     let is_wait_expected = dcs.kind() == "raft" && !data_dir.join("PG_VERSION").exists();
-    let mut logged = None;
+    let (mut logged, mut pause) = (None, FIRST_PAUSE);
     loop {
         match dcs.load(Freshness::Latest, Deadline::in_ms(ATTEMPT_LIMIT_MS)).await {
             Ok(view) => return view,
@@ -118,7 +119,8 @@ pub async fn wait_for_dcs(dcs: &Arc<dyn Dcs>, data_dir: &Path) -> ClusterView {
                 }
             }
         }
-        tokio::time::sleep(RETRY_PAUSE).await;
+        tokio::time::sleep(pause).await;
+        pause = (pause * 2).min(LONGEST_PAUSE);
     }
 }
 
