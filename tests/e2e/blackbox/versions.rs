@@ -245,7 +245,10 @@ impl Life {
                 let status = self.cluster.get(node, "/patroni").await?.json();
                 let change = &status["pending_restart_reason"]["max_connections"];
                 let is_pending = change["new_value"] == value.as_str();
-                if is_pending { Ok(()) } else { Err(status.to_string()) }
+                // A standby that has just restarted for the copy of a slot has the value already.
+                let shown = sql::value(self.cluster.nodes[node].pg(), "SHOW max_connections").await;
+                let is_in_force = node != self.leader && shown.as_ref() == Ok(&value);
+                if is_pending || is_in_force { Ok(()) } else { Err(status.to_string()) }
             };
             self.cluster.wait("the change on every member", pending).await;
         }

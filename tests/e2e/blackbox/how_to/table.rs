@@ -71,6 +71,9 @@ async fn a_copy_is_harmless_and_bad_input_is_refused() {
     machines.sql(1, "INSERT INTO orders VALUES (1)").await;
     let quiet = machines.moment(1).await;
     machines.sql(1, "SELECT pg_switch_wal()").await;
+    // A command that has to wait for the archive would commit something itself.
+    let waiting = "SELECT count(*) FROM pg_ls_archive_statusdir() WHERE name LIKE '%.ready'";
+    machines.has(1, waiting, "0").await;
     let sum = format!("{WITH} --time {quiet} psql -XAtc 'SELECT sum(n) FROM orders'");
     let said = machines.shows(1, &sum, "\n25\n").await;
     assert!(said.contains("no commit after that time"), "{said}");
