@@ -71,8 +71,11 @@ async fn reload(args: &WitnessArgs, credentials: &StoreCredentials) -> Result<()
 /// Reads the store through the witness alone, which succeeds only if it has what the leader has.
 async fn check(witness: config::WitnessConfig) -> anyhow::Result<()> {
     let address = witness.raft.self_addr.to_string();
-    let section =
-        config::DcsSection::Raft(config::RaftSection { partner_addrs: Vec::new(), ..witness.raft });
+    let raft = config::RaftSection { partner_addrs: Vec::new(), ..witness.raft };
+    // The read below may take the local socket, which proves neither the port nor the password.
+    let by_network = hathi_stores::administer(&raft, witness.scope.clone())?;
+    by_network.load_own_copy(Deadline::in_ms(5_000)).await?;
+    let section = config::DcsSection::Raft(raft);
     let client = hathi_stores::client(&section, witness.scope, Timing::default())?;
     let store =
         client.load(Freshness::Latest, Deadline::in_ms(5_000)).await?.store.unwrap_or_default();

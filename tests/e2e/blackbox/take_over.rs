@@ -28,7 +28,9 @@ const PASSWORD: &str = "dummy-super";
 const OBSERVER: &str = "observer";
 
 /// Every setting, also those that no library has declared.
+/// The agent has a default of its own for `recovery_init_sync_method`, which only a start reads.
 const SETTINGS: &str = "SELECT name || ' = ' || coalesce(setting, '') FROM pg_settings WHERE context <> 'internal' \
+     AND name <> 'recovery_init_sync_method' \
      UNION ALL SELECT 'shop.region = ' || current_setting('shop.region') ORDER BY 1";
 const RULES: &str = "SELECT type, database, user_name, address, netmask, auth_method, options \
      FROM pg_hba_file_rules ORDER BY line_number";
