@@ -126,8 +126,10 @@ pub async fn an_abandoned_lock_is_free_after_ttl(harness: &dyn Harness) -> Outco
     stall::observe();
     let asked = boottime();
     a.acquire_leader(soon()).await.expect("a free lock");
-    let (answered, began) = (boottime(), Instant::now());
-    let mut held = answered;
+    // On Kubernetes each member counts the ttl from its own first sight of the lock, which a first connection delays.
+    holder(&*b).await;
+    let (seen, began) = (boottime(), Instant::now());
+    let mut held = seen;
     let end = Deadline::in_ms(WAIT_TIMEOUT_MS);
     loop {
         let now = boottime();
@@ -138,7 +140,7 @@ pub async fn an_abandoned_lock_is_free_after_ttl(harness: &dyn Harness) -> Outco
         assert!(!end.left().is_zero(), "the abandoned lock is never gone");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    let (shortest, longest) = (boottime().since(asked), held.since(answered));
+    let (shortest, longest) = (boottime().since(asked), held.since(seen));
     assert!(shortest >= case.timing.ttl_ms(), "gone after {shortest} ms, before the ttl");
     // The store's own clock stands still with the machine.
     let stalled = stall::allowance(began, Instant::now());
