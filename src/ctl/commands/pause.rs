@@ -1,6 +1,6 @@
 //! Pauses and resumes the management of a cluster.
 
-use crate::connection::{Cluster, Context, MemberError};
+use crate::connection::{Cluster, Context, FORCED_CONFIG, MemberError};
 use crate::model::cluster_health::vanished_names;
 use crate::model::{dynamic_settings, groups};
 use crate::operations::wait::{StoreFailure, Wait};
@@ -62,11 +62,11 @@ pub async fn run(
         ));
     }
     let document = json!({ "pause": if pause { Value::Bool(true) } else { Value::Null } });
-    let mut may_have_acted = false;
+    let (path, mut may_have_acted) = (if is_aware { FORCED_CONFIG } else { "config" }, false);
     for member in selection::leader_first(&view) {
         // A frozen member would carry the change out when it wakes, perhaps after the opposite one.
         let answer = match context.members.send(member, Method::GET, "config", None).await {
-            Ok(_) => context.members.send(member, Method::PATCH, "config", Some(&document)).await,
+            Ok(_) => context.members.send(member, Method::PATCH, path, Some(&document)).await,
             Err(error) => Err(MemberError { may_have_acted: false, ..error }),
         };
         match answer {

@@ -97,10 +97,14 @@ async fn no_promotion_is_accepted(cluster: &Cluster, primary: usize) {
         let (code, said) = cluster.run_ctl(other, words).await;
         assert!(code == 1 && said.contains("a second primary"), "{words}: {said}");
     }
-    let answer = cluster.send(other, "POST", "/failover", json!({"candidate": candidate})).await;
-    let answer = answer.expect("an answer");
-    let is_refused = answer.status == 412 && answer.body.contains("a second primary");
-    assert!(is_refused, "{}\n{}", answer.body, cluster.report());
+    for (method, path, body, status) in [
+        ("POST", "/failover", json!({"candidate": candidate}), 412),
+        ("PATCH", "/config", json!({"pause": null, "synchronous_mode": false}), 422),
+    ] {
+        let answer = cluster.send(other, method, path, body).await.expect("an answer");
+        let is_refused = answer.status == status && answer.body.contains("a second primary");
+        assert!(is_refused, "{path}: {}\n{}", answer.body, cluster.report());
+    }
 }
 
 /// Every agent ends and comes back in pause. The primary's agent is killed and stays away for longer than the
