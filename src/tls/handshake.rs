@@ -145,8 +145,16 @@ pub fn alert(error: &(dyn std::error::Error + 'static)) -> Option<String> {
 /// the server's certificate names no hash.
 pub fn server_end_point<S>(stream: &TlsStream<S>) -> Option<Vec<u8>> {
     let certificate = stream.ssl().peer_certificate()?;
-    let hash = match certificate.signature_algorithm().object().nid().signature_algorithms()?.digest
-    {
+    let named = match certificate.signature_algorithm().object().nid() {
+        // This signature names its hash in parameters, which the library gives only as text.
+        Nid::RSASSAPSS => {
+            let text = String::from_utf8(certificate.to_text().ok()?).ok()?;
+            let name = text.split_once("Hash Algorithm: ")?.1.split_whitespace().next()?;
+            MessageDigest::from_name(name)?.type_()
+        }
+        other => other.signature_algorithms()?.digest,
+    };
+    let hash = match named {
         Nid::MD5 | Nid::SHA1 => MessageDigest::sha256(),
         other => MessageDigest::from_nid(other)?,
     };

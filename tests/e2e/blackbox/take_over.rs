@@ -465,6 +465,41 @@ async fn init_makes_a_cluster_of_a_server() {
     }
 }
 
+/// No member knows the authority of the server's own certificate. Its signature is of the kind that hides its hash.
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn a_server_with_its_own_certificate_proves_itself_by_the_password() {
+    let mut machine = Machine::new();
+    let server = machine.server("data", "ssl = on\n");
+    machine.run(
+        "openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=shop -sha384 -sigopt rsa_padding_mode:pss \
+         -keyout data/server.key -out data/server.crt",
+        &server,
+    );
+    machine.start(&server, &server.data.join("postgresql.conf"), "");
+    machine.add_observer(&server);
+    let take_over = format!(
+        "hathi init --yes --take-over --address 127.0.0.1 --others 127.0.0.2 --postgres-port {} --api-port {} --raft-port {}",
+        server.port,
+        ports::free_port(),
+        ports::free_port()
+    );
+    let said = machine.run(&take_over, &server);
+    machine.start_agent("hathi hathi-main.yml", &server);
+    let ctl = "hathi ctl -c hathi-main.yml";
+    machine.shows(&format!("{ctl} list"), &server, "Leader").await;
+    let join = said.lines().find(|line| line.contains("hathi init --join")).expect("a command");
+    let secret = "sed -n 's/^# secret: //p' hathi-main.yml";
+    machine.run(&format!("mkdir two; {secret} | {join} --directory two"), &server);
+    machine.start_agent("hathi two/hathi-main.yml", &server);
+    machine.shows(&format!("{ctl} list"), &server, "Quorum Standby").await;
+    let receiver = "SELECT conninfo FROM pg_stat_wal_receiver WHERE status = 'streaming'";
+    let on = |host| format!("psql -XAt -h {host} -d postgres -c \"{receiver}\"");
+    machine.shows(&on("127.0.0.2"), &server, "channel_binding=require").await;
+    machine.run(&format!("{ctl} switchover --force"), &server);
+    machine.shows(&on("127.0.0.1"), &server, "channel_binding=require").await;
+    assert_eq!(machine.sql(&server, "SHOW ssl_cert_file"), "server.crt");
+}
+
 /// Starts an agent that has to end with this text in its last line.
 async fn refused(machine: &mut Machine, name: &str, server: &Server, text: &str) {
     machine.start_agent(&format!("hathi {name}.yml"), server);

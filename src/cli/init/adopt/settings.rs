@@ -244,11 +244,11 @@ fn choose_certificate(
         for (user, _) in USERS.into_iter().filter(|_| !server.is_standby) {
             let login = &mut document["postgresql"]["authentication"][user];
             login["sslmode"] = json!("require");
+            // The certificate's authority is unknown, so a server proves itself by knowing the password.
+            login["channel_binding"] = json!("require");
             remove(login, "sslrootcert");
         }
-        changes.push(format!(
-            "PostgreSQL keeps its certificate {file}; the members encrypt their connections to it, but do not verify it"
-        ));
+        changes.push(format!("PostgreSQL keeps its certificate {file}"));
         return;
     }
     if let Some(own) = own.as_object_mut().filter(|_| !is_on) {

@@ -242,6 +242,8 @@ fn command_with_login(
     let mut command = shell(&repository.command(action, &settings.data_dir, Some(major)))?;
     let target = settings.local_target(0);
     let mut login = Vec::from_iter(target.login.options);
+    // The tool's own file may name a Unix socket, where libpq fails with this option.
+    login.retain(|(key, _)| key != "channel_binding");
     login.extend(target.login.username.map(|name| ("user".into(), name)));
     login.extend(target.login.password.map(|password| ("password".into(), password)));
     command.envs(
