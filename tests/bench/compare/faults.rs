@@ -34,6 +34,7 @@ pub enum Fault {
     Replication,
     Sites,
     Hang,
+    Agent,
     Backend,
     Postmaster,
     Successor,
@@ -57,6 +58,7 @@ impl Fault {
             Self::Replication => ("replication", "Only replication is cut"),
             Self::Sites => ("link", "The link between the sites is cut"),
             Self::Hang => ("hang", "PostgreSQL hangs"),
+            Self::Agent => ("agent", "The primary's agent is frozen"),
             Self::Backend => ("backend", "A backend is killed after 1.5 million rows"),
             Self::Postmaster => ("postmaster", "The postmaster is killed after 1.5 million rows"),
             Self::Successor => ("successor", "A switchover's candidate dies in its promotion"),
@@ -93,6 +95,10 @@ pub async fn outage(bed: &mut Bed, fault: Fault) -> f64 {
     let (began, began_at) = (Instant::now(), crate::applications::now());
     strike(bed, fault, primary).await;
     let wait = async {
+        // The primary outlives its agent until the lease ends.
+        while fault == Fault::Agent && commit_after(&writers, Instant::now()).await.node == primary
+        {
+        }
         let first = commit_after(&writers, Instant::now() + LAST_COMMITS).await;
         let end = commit_after(&writers, first.acked + WATCH - LAST_COMMITS).await.acked;
         match &applications {
@@ -234,6 +240,7 @@ async fn strike(bed: &mut Bed, fault: Fault, primary: usize) {
         Fault::Hang => {
             node.server_processes(&[""]).into_iter().for_each(|pid| signal_pid(pid, Signal::STOP));
         }
+        Fault::Agent => bed.cluster.signal_agent(primary, Signal::STOP),
         Fault::Backend => {
             let victim = sql::connect(node.pg(), PATIENCE).await.expect("a session");
             let rows = victim.rows("SELECT pg_backend_pid()", PATIENCE).await.expect("a row");
@@ -261,6 +268,7 @@ async fn repair(bed: &mut Bed, fault: Fault, primary: usize) {
     bed.network.heal_all();
     match fault {
         Fault::Paused | Fault::Hang => bed.cluster.thaw_node(primary),
+        Fault::Agent => bed.cluster.signal_agent(primary, Signal::CONT),
         Fault::Disk => bed.cluster.disks[primary].set_frozen(false),
         _ => {}
     }

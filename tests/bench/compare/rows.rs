@@ -220,6 +220,7 @@ fn failures() -> Vec<Row> {
         stop(Fault::Disk, 4.),
         stop(Fault::Replication, 4.),
         stop(Fault::Hang, 4.),
+        stop(Fault::Agent, 4.),
         stop(Fault::Successor, 4.),
         stop(Fault::HungArchive, 8.),
         stop(Fault::LeftoverNames, 8.),
