@@ -176,14 +176,16 @@ impl CommandHandler {
     /// Returns why it is dangerous to store this document: two primaries would confirm commits after a pause, or the
     /// cluster would stop its writes to follow a source from which no WAL can come.
     async fn find_danger(&self, view: &ClusterView, after: &Map<String, Value>) -> Option<String> {
-        let (stored, settings) = (ClusterSettings::stored(view), ClusterSettings::of(after));
-        let is_primary_cluster = stored.standby_cluster.is_none()
+        let settings = ClusterSettings::of(after);
+        let is_primary_cluster = ClusterSettings::stored(view).standby_cluster.is_none()
             && self.configuration.settings().standby_cluster.is_none();
         if !is_primary_cluster || self.configuration.is_forced() {
             return None;
         }
         // Patroni's clients fail over by ending a pause. A synchronous primary confirms nothing once its standbys leave.
-        let is_synchronous = stored.is_synchronous_mode_set && settings.is_synchronous_mode_set;
+        let is_synchronous = settings.is_synchronous_mode_set
+            && view.sync.as_ref().is_some_and(|sync| sync.value.leader.is_some())
+            && view.status.may_commits_wait();
         if !settings.pause
             && !is_synchronous
             && let Some(primary) = hathi_ha::probe_unmanaged_primary(&self.ports, view).await
