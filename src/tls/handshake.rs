@@ -6,7 +6,7 @@ use openssl::error::ErrorStack;
 use openssl::hash::MessageDigest;
 use openssl::nid::Nid;
 use openssl::ssl::{self, SslRef, SslVerifyMode};
-use openssl::x509::{X509StoreContextRef, X509VerifyResult};
+use openssl::x509::{X509Ref, X509StoreContextRef, X509VerifyResult};
 use std::io;
 use std::sync::{Arc, OnceLock};
 
@@ -141,10 +141,14 @@ pub fn alert(error: &(dyn std::error::Error + 'static)) -> Option<String> {
     Some(format!("{why} (its log may say more)"))
 }
 
-/// Returns the channel binding `tls-server-end-point` of a client's connection (RFC 5929); `None` if the signature of
-/// the server's certificate names no hash.
+/// Returns the channel binding `tls-server-end-point` of a client's connection (RFC 5929); `None` if it has none.
 pub fn server_end_point<S>(stream: &TlsStream<S>) -> Option<Vec<u8>> {
     let certificate = stream.ssl().peer_certificate()?;
+    Some(certificate.digest(end_point_hash(&certificate)?).ok()?.to_vec())
+}
+
+/// Returns the hash function of the channel binding with this certificate; `None` if its signature names none.
+pub fn end_point_hash(certificate: &X509Ref) -> Option<MessageDigest> {
     let named = match certificate.signature_algorithm().object().nid() {
         // This signature names its hash in parameters, which the library gives only as text.
         Nid::RSASSAPSS => {
@@ -154,9 +158,8 @@ pub fn server_end_point<S>(stream: &TlsStream<S>) -> Option<Vec<u8>> {
         }
         other => other.signature_algorithms()?.digest,
     };
-    let hash = match named {
-        Nid::MD5 | Nid::SHA1 => MessageDigest::sha256(),
-        other => MessageDigest::from_nid(other)?,
-    };
-    Some(certificate.digest(hash).ok()?.to_vec())
+    match named {
+        Nid::MD5 | Nid::SHA1 => Some(MessageDigest::sha256()),
+        other => MessageDigest::from_nid(other),
+    }
 }

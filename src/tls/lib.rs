@@ -35,7 +35,7 @@ mod tests;
 pub use client::{ClientFiles, TlsClient, Verify};
 pub use context::{SHARED_KEY_SUITES, fill, new_context};
 pub use files::{FileError, TlsFile, certificates, file_validity, validity};
-pub use handshake::{HandshakeError, alert, server_end_point};
+pub use handshake::{HandshakeError, alert, end_point_hash, server_end_point};
 pub use https::{ByteStream, HttpsConnector};
 pub use names::{canonical_host, hosts, is_match, subject};
 pub use server::{ClientCheck, ServerFiles, TlsServer};

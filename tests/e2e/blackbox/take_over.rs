@@ -470,11 +470,8 @@ async fn init_makes_a_cluster_of_a_server() {
 async fn a_server_with_its_own_certificate_proves_itself_by_the_password() {
     let mut machine = Machine::new();
     let server = machine.server("data", "ssl = on\n");
-    machine.run(
-        "openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=shop -sha384 -sigopt rsa_padding_mode:pss \
-         -keyout data/server.key -out data/server.crt",
-        &server,
-    );
+    let certify = "openssl req -x509 -nodes -subj /CN=shop -keyout data/server.key -out data/server.crt -newkey";
+    machine.run(&format!("{certify} ed25519"), &server);
     machine.start(&server, &server.data.join("postgresql.conf"), "");
     machine.add_observer(&server);
     let take_over = format!(
@@ -483,6 +480,9 @@ async fn a_server_with_its_own_certificate_proves_itself_by_the_password() {
         ports::free_port(),
         ports::free_port()
     );
+    let refusal = machine.run(&format!("! {take_over} 2>&1"), &server);
+    assert!(refusal.contains("signed with RSA or ECDSA"), "{refusal}");
+    machine.run(&format!("{certify} rsa:2048 -sha384 -sigopt rsa_padding_mode:pss"), &server);
     let said = machine.run(&take_over, &server);
     machine.start_agent("hathi hathi-main.yml", &server);
     let ctl = "hathi ctl -c hathi-main.yml";

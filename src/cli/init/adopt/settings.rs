@@ -43,7 +43,7 @@ pub struct Adapted {
 /// may log in besides those that the server admits.
 ///
 /// # Errors
-/// The rules of the server cannot be moved, or it has loaded Citus.
+/// The rules of the server cannot be moved, its certificate is of no use, or it has loaded Citus.
 pub fn adapt(
     mut document: Value,
     found: &RunningServer,
@@ -91,7 +91,7 @@ pub fn adapt(
         }
     }
     if has_tls {
-        choose_certificate(&mut document, &server, &mut own, &mut changes);
+        choose_certificate(&mut document, &server, &mut own, &mut changes)?;
     }
     let (listen, added) = match document.get(floating_address::KEY) {
         Some(_) => (
@@ -234,13 +234,18 @@ fn choose_certificate(
     server: &RunningServer,
     own: &mut Value,
     changes: &mut Vec<String>,
-) {
+) -> anyhow::Result<()> {
     let parameter = |name: &str| server.parameters.get(name).map(String::as_str);
     let file = parameter("ssl_cert_file").unwrap_or("server.crt");
     let node = document["restapi"]["certfile"].clone();
     let is_on = parameter("ssl") == Some("on");
     let is_real = is_on && !file.ends_with(DEBIAN_CERTIFICATE) && node != file;
     if is_real && !(server.is_standby && verifies_servers(document)) {
+        let chain = hathi_tls::certificates(&server.data_dir.join(file)).unwrap_or_default();
+        ensure!(
+            chain.first().is_none_or(|it| hathi_tls::end_point_hash(it).is_some()),
+            "{file}: the members could not log in with this certificate's kind of signature; install one that is signed with RSA or ECDSA"
+        );
         for (user, _) in USERS.into_iter().filter(|_| !server.is_standby) {
             let login = &mut document["postgresql"]["authentication"][user];
             login["sslmode"] = json!("require");
@@ -249,7 +254,7 @@ fn choose_certificate(
             remove(login, "sslrootcert");
         }
         changes.push(format!("PostgreSQL keeps its certificate {file}"));
-        return;
+        return Ok(());
     }
     if let Some(own) = own.as_object_mut().filter(|_| !is_on) {
         // The TLS parameters were never in use, and may name files that do not exist.
@@ -263,6 +268,7 @@ fn choose_certificate(
     } else {
         "TLS is turned on; clients that do not use it can still connect".to_owned()
     });
+    Ok(())
 }
 
 /// Returns the addresses on which a server listens, with that of its node among them.
