@@ -465,11 +465,12 @@ async fn init_makes_a_cluster_of_a_server() {
     }
 }
 
-/// No member knows the authority of the server's own certificate. Its signature is of the kind that hides its hash.
+/// No member knows the authority of the server's own certificate. Its signature is of the kind that hides its hash. The
+/// exchange needs SCRAM, also after a restore of a server whose default is MD5.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_server_with_its_own_certificate_proves_itself_by_the_password() {
     let mut machine = Machine::new();
-    let server = machine.server("data", "ssl = on\n");
+    let server = machine.server("data", "ssl = on\npassword_encryption = md5\n");
     let certify = "openssl req -x509 -nodes -subj /CN=shop -keyout data/server.key -out data/server.crt -newkey";
     machine.run(&format!("{certify} ed25519"), &server);
     machine.start(&server, &server.data.join("postgresql.conf"), "");
@@ -497,6 +498,9 @@ async fn a_server_with_its_own_certificate_proves_itself_by_the_password() {
     machine.shows(&on("127.0.0.2"), &server, "channel_binding=require").await;
     machine.run(&format!("{ctl} switchover --force"), &server);
     machine.shows(&on("127.0.0.1"), &server, "channel_binding=require").await;
+    machine.run(&format!("mkdir backups; {ctl} backup --force --repository $PWD/backups"), &server);
+    machine.run(&format!("{ctl} restore --force"), &server);
+    machine.shows(&format!("{ctl} list"), &server, "Quorum Standby").await;
     assert_eq!(machine.sql(&server, "SHOW ssl_cert_file"), "server.crt");
 }
 

@@ -152,7 +152,7 @@ pub async fn create_or_alter(
 ) -> Result<(), SqlError> {
     let Some(name) = &login.username else { return Ok(()) };
     let sql = format!(
-        "SELECT rolvaliduntil <= now(), rolconnlimit = 0 FROM pg_roles WHERE rolname = {}",
+        "SELECT rolvaliduntil <= now(), rolconnlimit = 0, rolpassword ~ '^SCRAM' FROM pg_authid WHERE rolname = {}",
         literal(name)
     );
     let known = session.rows(&sql, by).await?;
@@ -170,6 +170,10 @@ pub async fn create_or_alter(
     }
     if let Some(password) = &login.password {
         sql.push_str(&format!(" PASSWORD {}", literal(password)));
+    }
+    // The members' rules may demand SCRAM of a server that stores other passwords for MD5.
+    if known.first().is_some_and(|row| row.get(2) == Some("t")) {
+        sql.insert_str(0, "SET LOCAL password_encryption TO 'scram-sha-256'; ");
     }
     session.run(&sql, by).await
 }
