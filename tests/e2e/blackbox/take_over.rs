@@ -474,7 +474,6 @@ async fn a_server_with_its_own_certificate_proves_itself_by_the_password() {
     let certify = "openssl req -x509 -nodes -subj /CN=shop -keyout data/server.key -out data/server.crt -newkey";
     machine.run(&format!("{certify} ed25519"), &server);
     machine.start(&server, &server.data.join("postgresql.conf"), "");
-    machine.add_observer(&server);
     let take_over = format!(
         "hathi init --yes --take-over --address 127.0.0.1 --others 127.0.0.2 --postgres-port {} --api-port {} --raft-port {}",
         server.port,
@@ -501,7 +500,7 @@ async fn a_server_with_its_own_certificate_proves_itself_by_the_password() {
     machine.run(&format!("mkdir backups; {ctl} backup --force --repository $PWD/backups"), &server);
     machine.run(&format!("{ctl} restore --force"), &server);
     machine.shows(&format!("{ctl} list"), &server, "Quorum Standby").await;
-    assert_eq!(machine.sql(&server, "SHOW ssl_cert_file"), "server.crt");
+    assert_eq!(machine.run("psql -XAt -d postgres -c 'SHOW ssl_cert_file'", &server), "server.crt");
 }
 
 /// Starts an agent that has to end with this text in its last line.
