@@ -208,7 +208,7 @@ fn failures() -> Vec<Row> {
     let title = "Failures of three members with 500 MB";
     let scene = Scene { megabytes: 500, has_disks: true, ..Scene::of("failures", title, 45.) };
     let stop =
-        |fault, target| scene.outage(fault, 36.).beside(Peer::WaitingPatroni).at_most(target);
+        |fault, target| scene.outage(fault, 33.).beside(Peer::WaitingPatroni).at_most(target);
     let crash = |fault| scene.outage(fault, 32.).beside(Peer::Patroni(32.)).at_most(2.);
     let title = "Four members in two sites, and a witness";
     let sites = Scene { members: 4, has_witness: true, ..Scene::of("sites", title, 15.) };
