@@ -142,7 +142,8 @@ impl StoreServers for Consul {
                 "disable_update_check": true,
                 "ports": {"http": m.http, "https": if self.options.tls { i32::from(m.https) } else { -1 },
                           "server": m.server, "serf_lan": m.serf, "serf_wan": -1, "dns": -1, "grpc": -1},
-                "performance": {"raft_multiplier": 1},
+                // As docs/stores.md advises. The removal of a failed server would end the sessions that it has created.
+                "performance": {"raft_multiplier": 1}, "autopilot": {"cleanup_dead_servers": false},
                 "gossip_lan": {"probe_interval": "200ms", "probe_timeout": "100ms", "gossip_interval": "50ms"},
             });
             if let Some(minimum) = self.options.session_ttl_min {
