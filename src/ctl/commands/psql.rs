@@ -128,9 +128,12 @@ async fn choose(
 /// not follow a `\connect` to another host.
 fn lend(psql: &mut Command, target: &ConnectTarget, server: &ServerAddress) -> std::io::Result<()> {
     // libpq fails on a Unix socket if it has to bind the channel.
-    let is_for_tcp = |key: &str| key == "channel_binding" && target.host.starts_with('/');
-    let options =
-        target.login.options.iter().filter(|(key, _)| *key != "sslpassword" && !is_for_tcp(key));
+    let fails_on_socket = |key: &str| key == "channel_binding" && target.host.starts_with('/');
+    let options = target
+        .login
+        .options
+        .iter()
+        .filter(|(key, _)| *key != "sslpassword" && !fails_on_socket(key));
     psql.envs(options.map(|(key, it)| (format!("PG{}", key.replace('_', "").to_uppercase()), it)));
     psql.envs(target.login.username.iter().map(|user| ("PGUSER", user)));
     let Some(lines) = passfile(server, &target.login) else { return Ok(()) };

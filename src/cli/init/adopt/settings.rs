@@ -43,7 +43,7 @@ pub struct Adapted {
 /// may log in besides those that the server admits.
 ///
 /// # Errors
-/// The rules of the server cannot be moved, its certificate is of no use, or it has loaded Citus.
+/// The rules of the server cannot be moved, its certificate allows no channel binding, or it has loaded Citus.
 pub fn adapt(
     mut document: Value,
     found: &RunningServer,
