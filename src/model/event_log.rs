@@ -148,8 +148,9 @@ fn parse(text: &str) -> Vec<ClusterEvent> {
 
 /// Returns the entries of the cluster, the oldest first.
 pub fn events_of(view: &ClusterView) -> Vec<ClusterEvent> {
-    let all = view.events.iter().flat_map(|stored| parse(&stored.value));
-    all.filter(|event| !event.is_request()).collect()
+    let mut all = Vec::from_iter(view.events.iter().flat_map(|stored| parse(&stored.value)));
+    merge::answer(&mut all, |_, _| true);
+    all
 }
 
 /// Returns the newest entry of the last day that may have lost commits, or else the newest that has stopped writes.

@@ -11,6 +11,8 @@ use hathi_dcs::{ClusterView, Dcs, DcsError, Deadline, Expect, Freshness, Record}
 const CLOCK_SLACK: TimeDelta = TimeDelta::seconds(2);
 /// A request that has had no effect for so long is dropped.
 const REQUEST_LIFETIME: TimeDelta = TimeDelta::days(2);
+/// Time after a request in which the entry that it has caused may still be on its way to the store.
+const ENTRY_DELAY: TimeDelta = TimeDelta::minutes(1);
 const WRITE_ATTEMPTS: usize = 20;
 
 impl ClusterEvent {
@@ -19,7 +21,7 @@ impl ClusterEvent {
         Self { asked_by: Some(who), ended_at: Some(at + wait), ..Self::new(at, kind, "") }
     }
 
-    pub(super) fn is_request(&self) -> bool {
+    fn is_request(&self) -> bool {
         self.what.is_empty()
     }
 
@@ -85,16 +87,31 @@ fn close(events: &mut [ClusterEvent], open: &ClusterEvent) -> bool {
     is_its_end
 }
 
-/// Gives a request to the first entry that it has caused. Returns false if there is none yet.
-fn answer(events: &mut [ClusterEvent], request: &ClusterEvent) -> bool {
+/// Returns the entry that a request has most likely caused.
+fn effect<'a>(
+    events: &'a mut [ClusterEvent],
+    request: &ClusterEvent,
+) -> Option<&'a mut ClusterEvent> {
     let times = request.at - CLOCK_SLACK..=request.ended_at.unwrap_or(request.at) + CLOCK_SLACK;
     let caused = events.iter_mut().filter(|it| {
         (it.kind, &it.asked_by) == (request.kind, &None)
             && (request.member.is_none() || request.member == it.member)
             && times.contains(&it.at)
     });
-    let nearest = caused.min_by_key(|it| (it.at - request.at).abs());
-    nearest.map(|it| it.asked_by.clone_from(&request.asked_by)).is_some()
+    caused.min_by_key(|it| (it.at - request.at).abs())
+}
+
+/// Takes the requests out, and names each in its effect if `is_due` agrees. Returns the others.
+pub(super) fn answer(
+    events: &mut Vec<ClusterEvent>,
+    is_due: impl Fn(&ClusterEvent, &ClusterEvent) -> bool,
+) -> Vec<ClusterEvent> {
+    let mut requests = Vec::from_iter(events.extract_if(.., |it| it.is_request()));
+    requests.retain(|request| {
+        let entry = effect(events, request).filter(|entry| is_due(request, entry));
+        entry.map(|it| it.asked_by.clone_from(&request.asked_by)).is_none()
+    });
+    requests
 }
 
 fn merge(events: &mut Vec<ClusterEvent>, now: DateTime<Utc>) {
@@ -103,9 +120,10 @@ fn merge(events: &mut Vec<ClusterEvent>, now: DateTime<Utc>) {
     open.sort_by_key(|it| std::cmp::Reverse(it.at));
     open.retain(|it| !close(events, it));
     events.append(&mut open);
-    let mut requests = Vec::from_iter(events.extract_if(.., |it| it.is_request()));
-    requests.retain(|it| !answer(events, it) && now - it.at < REQUEST_LIFETIME);
-    events.append(&mut requests);
+    // An entry from before the request may be somebody else's, while the right one is not stored yet.
+    let requests =
+        answer(events, |request, entry| entry.at >= request.at || now - request.at > ENTRY_DELAY);
+    events.extend(requests.into_iter().filter(|it| now - it.at < REQUEST_LIFETIME));
 }
 
 /// False also while a member creates the cluster: on Kubernetes a write of the record would cost that member its claim.
@@ -167,16 +185,17 @@ mod tests {
         }
     }
 
-    /// Writes the entries one by one, and then the last one again.
+    /// Writes the entries one by one, and then the last one again. Returns what a reader sees.
     fn written(entries: &[ClusterEvent]) -> Vec<String> {
         let mut events = Vec::new();
         for entry in entries.iter().chain(entries.last()) {
             add(&mut events, entry.clone());
-            merge(&mut events, at(200));
+            merge(&mut events, entry.at);
         }
+        answer(&mut events, |_, _| true);
         events.sort_by_key(|it| it.at);
         let line = |it: &ClusterEvent| it.text() + it.asked_by.as_deref().unwrap_or_default();
-        events.iter().filter(|it| !it.is_request()).map(line).collect()
+        events.iter().map(line).collect()
     }
 
     #[test]
@@ -248,6 +267,15 @@ mod tests {
         assert_eq!(
             written(&[change(99), change(100), asked.clone(), change(9)])[1..],
             ["changed", "changed by me"]
+        );
+        assert_eq!(
+            written(&[change(98), asked.clone(), change(100)]),
+            ["changed", "changed by me"]
+        );
+        assert_eq!(written(&[change(99), asked.clone()]), ["changed by me"]);
+        assert_eq!(
+            written(&[change(99), asked.clone(), change(300_000)]),
+            ["changed by me", "changed"]
         );
         assert_eq!(written(&[asked, change(110)]), ["changed"]);
         assert_eq!(written(&[request(100, EventKind::Backup), change(100)]), ["changed"]);
