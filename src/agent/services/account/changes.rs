@@ -179,7 +179,10 @@ fn of_cluster(before: &ClusterView, view: &ClusterView, now: DateTime<Utc>) -> V
             (true, false) => "the cluster was resumed".to_owned(),
             (false, _) => shorten(&format!("the configuration was changed: {}", keys.join(", "))),
         };
-        let is_automatic = keys.iter().any(|it| it == "automatic_strict_mode") && keys.len() <= 2;
+        // The leader sets and removes these two together. An operator who sets the mode removes only the first.
+        let pair = ["automatic_strict_mode", "synchronous_mode_strict"];
+        let is_automatic =
+            keys == pair && new.value.contains_key(pair[0]) == new.value.contains_key(pair[1]);
         let why = is_automatic.then(|| "strict mode follows the number of standbys".to_owned());
         entries
             .push(ClusterEvent { why, ..ClusterEvent::new(now, EventKind::Configuration, what) });
@@ -349,6 +352,20 @@ mod tests {
         assert_eq!(told(&old, &paused), ["the cluster was paused"]);
         assert_eq!(told(&paused, &old), ["the cluster was resumed"]);
         assert_eq!(told(&[], &old), [""; 0]);
+    }
+
+    #[test]
+    fn strict_mode_that_an_operator_sets_is_not_told_as_automatic() {
+        let strict = json!({"automatic_strict_mode": true, "synchronous_mode_strict": true});
+        let is_automatic = |old: &Value, new: &Value| {
+            let [old, new] = [old, new].map(|it| view(&[("config", it.clone())]));
+            of_cluster(&old, &new, Utc::now())[0].why.is_some()
+        };
+        assert!(is_automatic(&json!({}), &strict));
+        assert!(is_automatic(&strict, &json!({})));
+        for mode in [true, false] {
+            assert!(!is_automatic(&strict, &json!({"synchronous_mode_strict": mode})));
+        }
     }
 
     #[test]
