@@ -289,11 +289,15 @@ fn choose_ports(args: &DemoArgs) -> anyhow::Result<Vec<u16>> {
     };
     let try_bind = |port: &u16| TcpListener::bind(("127.0.0.1", *port)).map(drop);
     let Some(base) = args.port_base else {
-        return PORT_RANGE
-            .step_by(50)
-            .map(ports_from)
-            .find(|ports| ports.iter().all(|p| try_bind(p).is_ok()))
-            .context("no free ports on 127.0.0.1");
+        let claim = |base: u16| {
+            let listener = TcpListener::bind(("127.0.0.1", base + 29)).ok()?;
+            let ports =
+                Some(ports_from(base)).filter(|it| it.iter().all(|p| try_bind(p).is_ok()))?;
+            // The servers bind their ports later. This one keeps a second demo away until the process ends.
+            std::mem::forget(listener);
+            Some(ports)
+        };
+        return PORT_RANGE.step_by(50).find_map(claim).context("no free ports on 127.0.0.1");
     };
     let last = u16::MAX - 20 - nodes;
     ensure!(base >= 1024 && base <= last, "--port-base {base}: must lie between 1024 and {last}");
@@ -303,4 +307,18 @@ fn choose_ports(args: &DemoArgs) -> anyhow::Result<Vec<u16>> {
             .with_context(|| format!("--port-base {base}: port {port} cannot be used"))?;
     }
     Ok(ports)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use clap::{Args, Command, FromArgMatches};
+
+    #[test]
+    fn two_demos_that_start_together_get_different_ports() {
+        let matches = DemoArgs::augment_args(Command::new("demo")).get_matches_from(["demo"]);
+        let args = DemoArgs::from_arg_matches(&matches).unwrap();
+        let (first, second) = (choose_ports(&args).unwrap(), choose_ports(&args).unwrap());
+        assert!(first.iter().all(|port| !second.contains(port)), "{first:?} {second:?}");
+    }
 }
