@@ -111,12 +111,16 @@ async fn a_pending_restart_is_known_right_after_the_change() {
     }
     assert_limit(&cluster, "77").await;
 
-    // The reason follows a value that changes again before the restart.
-    for value in ["800", "900"] {
-        for statement in [
-            &format!("ALTER SYSTEM SET max_files_per_process = {value}"),
-            "SELECT pg_reload_conf()",
-        ] {
+    // The reason follows a value that changes again before the restart. A query for it that has failed is repeated.
+    let (set, reload) = ("ALTER SYSTEM SET max_files_per_process =", "SELECT pg_reload_conf()");
+    let hide = "ALTER VIEW pg_file_settings RENAME TO hidden";
+    for (statements, value) in [
+        (&[format!("{set} 800").as_str(), reload][..], "800"),
+        (&[format!("{set} 900").as_str(), reload][..], "900"),
+        (&[hide, format!("{set} 950").as_str(), reload][..], "?"),
+        (&["ALTER VIEW hidden RENAME TO pg_file_settings"][..], "950"),
+    ] {
+        for statement in statements {
             sql::query(cluster.nodes[0].pg(), statement).await.expect("a new value");
         }
         let is_shown = || async {

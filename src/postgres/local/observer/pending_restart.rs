@@ -50,8 +50,10 @@ impl Observer {
             self.parameter_checker.without_refused_parameters(Arc::new(settings.clone())).await;
         if !waiting.is_empty() || !reverted.is_empty() {
             let names = waiting.keys().chain(reverted.keys()).cloned().collect();
-            let ParameterValues { units, in_files, current, default } =
-                self.query_parameter_values(&names, by).await;
+            let values = self.query_parameter_values(&names, by).await;
+            // Such a key equals no later one, so the next observation asks again.
+            key.extend(values.is_none().then(|| ("@failed".to_owned(), String::new())));
+            let ParameterValues { units, in_files, current, default } = values.unwrap_or_default();
             let all = settings.effective_parameters();
             for (name, old) in &waiting {
                 // The command line will set a forced parameter, so ALTER SYSTEM has no effect on it.
@@ -90,7 +92,7 @@ impl Observer {
         &self,
         names: &BTreeSet<String>,
         by: Deadline,
-    ) -> ParameterValues {
+    ) -> Option<ParameterValues> {
         let list: Vec<_> =
             names.iter().map(|name| hathi_pgclient::session::literal(name)).collect();
         let list = list.join(", ");
@@ -101,11 +103,8 @@ impl Observer {
              SELECT 'f', name, setting FROM pg_file_settings WHERE name IN ({list}) ORDER BY seqno"
         );
         let mut values = ParameterValues::default();
-        let Ok(session_guard) = self.supervisor.session.lock(by).await else {
-            return values;
-        };
-        let Some(session) = session_guard.as_ref() else { return values };
-        let Ok(rows) = session.rows(&sql, by).await else { return values };
+        let session = self.supervisor.session.lock(by).await.ok()?;
+        let rows = session.as_ref()?.rows(&sql, by).await.ok()?;
         for row in rows {
             let text = |at: usize| row.try_get(at).ok().flatten().map(str::to_owned);
             let (Some(kind), Some(name), Some(value)) = (text(0), text(1), text(2)) else {
@@ -119,7 +118,7 @@ impl Observer {
             };
             map.insert(name, value);
         }
-        values
+        Some(values)
     }
 }
 
