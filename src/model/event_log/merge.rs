@@ -120,7 +120,7 @@ fn merge(events: &mut Vec<ClusterEvent>, now: DateTime<Utc>) {
     open.sort_by_key(|it| std::cmp::Reverse(it.at));
     open.retain(|it| !close(events, it));
     events.append(&mut open);
-    // An entry from before the request may be somebody else's, while the right one is not stored yet.
+    // An earlier entry may have another cause, so the request waits for the leader to write its own entry.
     let requests =
         answer(events, |request, entry| entry.at >= request.at || now - request.at > ENTRY_DELAY);
     events.extend(requests.into_iter().filter(|it| now - it.at < REQUEST_LIFETIME));

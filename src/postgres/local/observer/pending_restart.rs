@@ -51,7 +51,7 @@ impl Observer {
         if !waiting.is_empty() || !reverted.is_empty() {
             let names = waiting.keys().chain(reverted.keys()).cloned().collect();
             let values = self.query_parameter_values(&names, by).await;
-            // Such a key equals no later one, so the next observation asks again.
+            // After a failure the stored key must differ, so that the next observation repeats the query.
             key.extend(values.is_none().then(|| ("@failed".to_owned(), String::new())));
             let ParameterValues { units, in_files, current, default } = values.unwrap_or_default();
             let all = settings.effective_parameters();
