@@ -153,16 +153,42 @@ fn slow_is_not_stopped() {
     assert!(!is_ever_revoked(QUERIES_ARE_LATE, false, 60 * SECOND));
 }
 
+/// Takes the standbys away for so long that their primary gives way, and the DCS for longer.
+fn is_stopped_when_standbys_return() -> bool {
+    (1..=SEEDS).any(|seed| {
+        let mut run = Run::start_with(seed, 3, Quorum, |base| base.synchronous.strict = true);
+        let primary = run.primary;
+        run.strike("the standbys and the store are away", move |world| {
+            world.isolate(primary, false);
+            world.lasts(3 * SECOND + seed * 17 * MS, move |world| world.isolate(primary, true));
+            (0..world.members()).for_each(|node| world.cut_store(node, true, 6 * SECOND));
+        });
+        (0..200).any(|step| {
+            run.executor.run_until(run.began + step * 50 * MS);
+            let world = run.executor.world.lock().unwrap();
+            assert_eq!(world.failed, None, "seed {seed}");
+            !world.nodes[primary].server.alive()
+        })
+    })
+}
+
+/// Proves INV-50.
+#[test]
+fn a_primary_goes_on_when_its_standbys_return() {
+    assert!(!is_stopped_when_standbys_return());
+}
+
 /// The control of INV-50.
 #[test]
 fn a_needless_or_a_missing_failover_is_found() {
     type Check = fn() -> bool;
-    let checks: [(Mutation, Check); 5] = [
+    let checks: [(Mutation, Check); 6] = [
         (Mutation::NeverGivesWay, || longest_gap(DISK_HANGS, false) > BOUND),
         (Mutation::TakesLockBack, || longest_gap(REPLICATION_IS_CUT, false) > BOUND),
         (Mutation::GivesWayAtOnce, || is_ever_revoked(DISK_HANGS, false, 2 * SECOND)),
         (Mutation::RevokesUntried, || is_ever_revoked(ALL_DISKS_HANG, false, 8 * SECOND)),
         (Mutation::IgnoresArrivingWal, || is_ever_revoked(QUERIES_ARE_LATE, false, 60 * SECOND)),
+        (Mutation::StepsDownAtFirstPing, is_stopped_when_standbys_return),
     ];
     for (mutation, is_found) in checks {
         set_mutation(Some(mutation));

@@ -34,7 +34,7 @@ pub async fn watch_standbys(
     let (lease, mut armed_at) = (&heartbeats.lease, ports.clock.now());
     // One rewrite at a time. It may outlast many rounds, so that a slow DCS still counts as one that answers.
     let mut rewrite = std::pin::pin!(Fuse::terminated());
-    let (mut unheard_rounds, mut isolation) = (0, Isolation::default());
+    let (mut unheard_rounds, mut announced_rounds, mut isolation) = (0, 0, Isolation::default());
     while let Some(view) = heartbeats.view_led_by(me) {
         let (settings, round_ms, now) =
             (ports.configuration.settings(), round_ms(ports, heartbeats), ports.clock.now());
@@ -116,10 +116,14 @@ pub async fn watch_standbys(
         let announces = |voter: &MemberName| {
             is_silent(voter) && reached_by.iter().any(|name| is_same_name(name, voter))
         };
-        let is_announced =
-            gave_way && view.sync.as_ref().is_some_and(|it| it.value.is_blocking_set(announces));
-        let limit_ms =
-            if is_announced { ROUNDS * round_ms } else { stop_after_ms(&settings, round_ms) };
+        let is_announced = gave_way
+            && lease.gives_way()
+            && view.sync.as_ref().is_some_and(|it| it.value.is_blocking_set(announces));
+        // The first pings of standbys that were away themselves look the same, so the announcement has to last.
+        announced_rounds = if is_announced { announced_rounds + 1 } else { 0 };
+        let is_due = announced_rounds + SILENT_ROUNDS >= ROUNDS
+            || is_announced && is_mutated(Mutation::StepsDownAtFirstPing);
+        let limit_ms = if is_due { ROUNDS * round_ms } else { stop_after_ms(&settings, round_ms) };
         if silence_ms >= limit_ms && !is_mutated(Mutation::NeverStepsDown) {
             rewrite.set(Fuse::terminated());
             step_down(ports, heartbeats, events).await;

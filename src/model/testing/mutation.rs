@@ -180,6 +180,8 @@ pub enum Mutation {
     NeverStepsDown,
     /// A primary does not wait for an election of the DCS.
     StepsDownAtOnce,
+    /// A primary takes the first ping of standbys that return for the announcement of a failover.
+    StepsDownAtFirstPing,
     /// The primary of a Citus group stops as late as any other one.
     CitusPrimaryStopsLate,
     /// The successor in a Citus group does not wait for that stop.
