@@ -21,8 +21,8 @@ pub struct FastFailoverModel {
     cut_off: Option<(usize, u64)>,
     /// The last primary that has stepped back by itself.
     isolated: Option<usize>,
-    /// The last primary that has given way.
-    stalled: Option<usize>,
+    /// The last primary that has given way, and when.
+    stalled: Option<(usize, u64)>,
     /// A primary that was cut from its standbys alone in a calm cluster, and when.
     cut_from_standbys: Option<(usize, u64)>,
     /// The node whose leader lock was revoked last.
@@ -177,7 +177,7 @@ impl World {
             .fast_failover
             .cut_from_standbys
             .is_some_and(|(node, at)| owner == Some(node) && self.last_fault_at == at)
-            && self.fast_failover.stalled != owner
+            && self.fast_failover.stalled.map(|(node, _)| node) != owner
         {
             self.violation("INV-45", "the lock of a primary that reaches the DCS is revoked");
         }
@@ -192,8 +192,15 @@ impl World {
         }
         if let HeartbeatEvent::Stalled(_) = event {
             self.count("primaries that gave way");
-            self.fast_failover.stalled = Some(node);
+            self.fast_failover.stalled = Some((node, self.now_us));
         }
+    }
+
+    /// True if this primary gave way at most so long ago, and a standby has revoked its lock.
+    pub fn has_given_way(&self, node: usize, within_us: u64) -> bool {
+        let model = &self.fast_failover;
+        model.revoked == Some(node)
+            && model.stalled.is_some_and(|(it, at)| it == node && at + within_us > self.now_us)
     }
 
     /// True if another member has been promoted on a later timeline, and this primary's lock was taken from it.

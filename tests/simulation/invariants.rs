@@ -393,6 +393,7 @@ impl World {
                 || !self.is_healthy(peer, old)
                 || !self.is_healthy(node, old)
                 || other.server.frozen
+                || self.has_given_way(peer, old)
                 || !other.server.ready()
                 || other.server.ready_since + old > self.now_us
             {
