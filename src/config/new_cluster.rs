@@ -14,7 +14,7 @@ pub struct ClusterDefault {
     pub as_in_patroni: &'static str,
 }
 
-pub const CLUSTER_DEFAULTS: [ClusterDefault; 3] = [
+pub const CLUSTER_DEFAULTS: [ClusterDefault; 4] = [
     ClusterDefault {
         key: "synchronous_mode",
         value: || "quorum".into(),
@@ -32,6 +32,12 @@ pub const CLUSTER_DEFAULTS: [ClusterDefault; 3] = [
         value: || true.into(),
         effect: "a standby on an older timeline is not promoted",
         as_in_patroni: "check_timeline: false",
+    },
+    ClusterDefault {
+        key: "fast_failover",
+        value: || "on".into(),
+        effect: "the standbys replace a dead or hung primary without waiting for the ttl",
+        as_in_patroni: "fast_failover: off",
     },
 ];
 

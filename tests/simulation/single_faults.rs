@@ -46,8 +46,6 @@ pub fn plan(world: &mut World, seed: u64) -> bool {
         *random.pick(&[(30, 10, 10), (20, 5, 5), (10, 4, 3), (5, 1, 2), (3, 1, 1)]);
     world.base.timing = Timing { ttl, loop_wait, retry_timeout };
     world.base.primary_start_timeout = *random.pick(&[0, 2, 45, 100]);
-    // stalled_commits.rs has the times without it.
-    world.base.has_start_timeout = true;
     world.base.primary_race_backoff = 0;
     let modes = [SynchronousMode::Off, SynchronousMode::Priority, SynchronousMode::Quorum];
     world.base.synchronous.mode = *random.pick(&modes);

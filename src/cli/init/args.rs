@@ -4,6 +4,7 @@ use super::report::Report;
 use super::{SYSTEM_FILES, backup, balancer, plan, questions};
 use crate::cli::installation;
 use anyhow::{Context, ensure};
+use clap::builder::BoolishValueParser;
 use hathi_process::owner::{self, User};
 use hathi_secret::ClusterSecret;
 use std::path::{Path, PathBuf};
@@ -43,9 +44,9 @@ pub struct InitArgs {
     /// Its port for writes; the next one is for reads [default: 5000]
     #[arg(long, value_name = "PORT", requires = "balancer", value_parser = clap::value_parser!(u16).range(1024..65535))]
     pub(super) balancer_port: Option<u16>,
-    /// With three nodes or more: replace a dead primary without waiting for its lease; each commit then waits for one standby, or for two with five nodes [default: yes]
-    #[arg(long, value_name = "yes|no")]
-    pub(super) fast_failover: Option<String>,
+    /// Replace a dead or hung primary without waiting for its lease [default: yes]
+    #[arg(long, value_name = "yes|no", value_parser = BoolishValueParser::new(), hide_possible_values = true)]
+    pub(super) fast_failover: Option<bool>,
     /// Name of this node [default: its host name, or made of its address]
     #[arg(long)]
     pub(super) name: Option<String>,

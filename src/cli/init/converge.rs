@@ -10,6 +10,8 @@ use anyhow::{Context, bail, ensure};
 use hathi_config::{Address, python_text};
 use hathi_ctl::console::shell_word;
 use hathi_ctl::node_files;
+use hathi_model::cluster_settings::ClusterSettings;
+use hathi_model::settings::FastFailoverMode;
 use hathi_process::owner;
 use hathi_secret::{NodeFile, Replacement};
 use serde_json::{Value, json};
@@ -245,13 +247,11 @@ fn check_origin(args: &InitArgs, node: &NodeFile) -> anyhow::Result<()> {
 fn check_settings(args: &InitArgs, document: &Value, file: &Path) -> anyhow::Result<()> {
     let edit = format!("`hathi ctl -c {} edit-config`", shell_word(file.display()));
     let check = |settings: &Value| {
-        let wanted =
-            args.fast_failover.as_ref().map(|it| questions::parse_yes_or_no("--fast-failover", it));
-        let is_on = settings["fast_failover"] == "on" || settings["fast_failover"] == true;
+        let mode = settings.as_object().map(|it| ClusterSettings::of(it).fast_failover);
         check_same(
             "--fast-failover",
-            wanted.transpose()?,
-            is_on,
+            args.fast_failover,
+            mode == Some(FastFailoverMode::On),
             &format!("set fast_failover with {edit}"),
         )?;
         let lists = [settings, document].map(|it| it["postgresql"]["pg_hba"].as_array());

@@ -83,9 +83,7 @@ impl Invitation {
             )
         })?;
         ensure!(
-            [&args.others, &args.clients, &args.fast_failover]
-                .iter()
-                .all(|option| option.is_none()),
+            args.others.is_none() && args.clients.is_none() && args.fast_failover.is_none(),
             "--join {member}: the nodes, the clients and fast failover come from that member; leave out those options"
         );
         let credentials = match &args.secret {
@@ -343,7 +341,6 @@ impl Invitation {
             // With certificates from another authority the member's paths stay, and the operator provides the files.
             has_tls: self.text("/restapi/certfile").is_some_and(|file| file.ends_with(".node.pem")),
             // The section `bootstrap` is that of the member.
-            has_fast_failover: false,
             starts_service: questions::starts_service(args).await?,
             sizes: String::new(),
         })

@@ -16,12 +16,6 @@ pub const EMBEDDED: &str = "raft";
 pub const POSTGRES_PORT: u16 = 5432;
 pub const API_PORT: u16 = 8008;
 pub const RAFT_PORT: u16 = 2222;
-/// The smallest number of nodes that gets fast failover. With two, the only standby delays commits when it fails.
-pub const FAST_FAILOVER_NODES: usize = 3;
-/// The lines of `bootstrap.dcs` for fast failover. Without its quotes, `on` is a boolean in YAML 1.1.
-const FAST_FAILOVER: &str = r#"
-    # The standbys replace a dead primary without waiting for the ttl.
-    fast_failover: "on""#;
 
 /// One node.
 pub struct NodePlan<'a> {
@@ -46,7 +40,6 @@ pub struct NodePlan<'a> {
     pub shared_hosts: Vec<String>,
     /// See [`hathi_secret::NodeFile::chain`].
     pub chain: String,
-    pub has_fast_failover: bool,
     pub starts_service: bool,
     /// What the operator is told about memory and WAL.
     pub sizes: String,
@@ -122,7 +115,6 @@ impl NodePlan<'_> {
             server_tls = with_tls(format!(
                 "\n    ssl: \"on\"\n    ssl_cert_file: {node}\n    ssl_key_file: {node}"
             )),
-            fast_failover = if self.has_fast_failover { FAST_FAILOVER } else { "" },
             replication_limits = self.replication_limits().unwrap_or_default(),
             defaults = self.cluster_defaults(),
             database = self.database_lines(secret).unwrap_or_default(),
@@ -178,9 +170,13 @@ impl NodePlan<'_> {
         let count = hathi_ha::node_count::for_size(nodes, nodes);
         let mut lines = String::new();
         for row in &hathi_config::new_cluster::CLUSTER_DEFAULTS {
-            let value =
-                if row.key == "automatic_node_count" { count.into() } else { (row.value)() };
-            let (value, key) = (value.to_string().replace('"', ""), row.key);
+            let key = row.key;
+            let value = match key {
+                "automatic_node_count" => count.into(),
+                "fast_failover" if self.args.fast_failover == Some(false) => "off".into(),
+                _ => (row.value)(),
+            };
+            let value = hathi_config::to_flow_yaml(&value);
             let (first, rest) = row.effect.split_at(1);
             lines += &format!("\n    # {}{rest}.\n    {key}: {value}", first.to_uppercase());
         }
@@ -278,7 +274,7 @@ impl NodePlan<'_> {
         let others: Vec<String> = self.nodes().filter(|other| *other != node).cloned().collect();
         let port = |port: u16, default: u16| (port != default).then(|| port.to_string());
         let list = |items: &[String]| (!items.is_empty()).then(|| items.join(","));
-        let is_declined = !self.has_fast_failover && self.nodes().count() >= FAST_FAILOVER_NODES;
+        let is_declined = self.args.fast_failover == Some(false);
         let options = [
             ("--cluster", Some(self.cluster.clone())),
             ("--address", Some(node.to_string())),

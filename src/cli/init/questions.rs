@@ -1,6 +1,6 @@
 //! Completes the options of `hathi init` by questions, and checks the answers.
 
-use super::plan::{EMBEDDED, FAST_FAILOVER_NODES, NodePlan};
+use super::plan::{EMBEDDED, NodePlan};
 use super::systemd::can_start;
 use super::{InitArgs, floating_address};
 use crate::cli::configuration_file::LocalHost;
@@ -63,9 +63,6 @@ pub async fn plan<'a>(
     let question = "Networks from which applications connect (IP/BITS, ...)";
     let clients = option_or_prompt(args, &args.clients, question, NONE, parse_clients).await?;
     let floating_address = ask_floating_address(args, &address, &others).await?;
-    // The standbys of a server that is taken over join later. Until then the settings have no effect.
-    let expected = if server.is_some() { FAST_FAILOVER_NODES } else { 1 };
-    let has_fast_failover = has_fast_failover(args, expected.max(others.len() + 1)).await?;
     let starts_service = starts_service(args).await?;
     Ok(NodePlan {
         args,
@@ -82,7 +79,6 @@ pub async fn plan<'a>(
         has_tls,
         shared_hosts: Vec::new(),
         chain: String::new(),
-        has_fast_failover,
         starts_service,
         sizes: String::new(),
     })
@@ -134,22 +130,6 @@ pub fn parse_floating_address(
         "{OPTION}: {address} is the address of another node; choose one that no machine has"
     );
     Ok(Some(address))
-}
-
-/// Asks only if the cluster has enough nodes.
-async fn has_fast_failover(args: &InitArgs, nodes: usize) -> anyhow::Result<bool> {
-    let parse = |text: &str| parse_yes_or_no("--fast-failover", text);
-    if nodes < FAST_FAILOVER_NODES {
-        ensure!(
-            !parse(args.fast_failover.as_deref().unwrap_or("no"))?,
-            "--fast-failover: name at least two nodes with --others, or set it later with hathi ctl edit-config"
-        );
-        return Ok(false);
-    }
-    let question = "With fast failover, a primary that is only cut off may in rare cases answer stale reads beside its \
-                    successor.\n\
-                    Replace a dead primary without waiting for its lease";
-    option_or_prompt(args, &args.fast_failover, question, "yes", parse).await
 }
 
 pub async fn own_address(args: &InitArgs) -> anyhow::Result<String> {
@@ -364,8 +344,8 @@ pub(super) mod tests {
         CommandLine::parse_from(["init", "--yes"].iter().chain(options).copied()).args
     }
 
-    pub async fn first_node(args: &InitArgs, nodes: usize) -> anyhow::Result<NodePlan<'_>> {
-        Ok(NodePlan {
+    pub fn first_node(args: &InitArgs, nodes: usize) -> NodePlan<'_> {
+        NodePlan {
             args,
             cluster: "main".into(),
             name: "a".into(),
@@ -380,24 +360,23 @@ pub(super) mod tests {
             has_tls: false,
             shared_hosts: Vec::new(),
             chain: String::new(),
-            has_fast_failover: has_fast_failover(args, nodes).await?,
             starts_service: false,
             sizes: String::new(),
-        })
+        }
     }
 
     /// Returns the file of the first node, and the command for the second one.
-    async fn texts(nodes: usize, options: &[&str]) -> anyhow::Result<(String, String)> {
+    fn texts(nodes: usize, options: &[&str]) -> anyhow::Result<(String, String)> {
         let args = arguments(options);
-        let plan = first_node(&args, nodes).await?;
+        let plan = first_node(&args, nodes);
         let file = plan.configuration(&ClusterSecret::generate()?, Path::new("/run"), None);
         Ok((file, plan.command_for("10.0.0.2")))
     }
 
-    #[tokio::test]
-    async fn the_floating_address_is_in_all_that_is_written_and_printed() {
+    #[test]
+    fn the_floating_address_is_in_all_that_is_written_and_printed() {
         let args = arguments(&[]);
-        let mut plan = first_node(&args, 3).await.unwrap();
+        let mut plan = first_node(&args, 3);
         plan.floating_address = Some("fd00::9".parse().unwrap());
         let file = plan.configuration(&ClusterSecret::generate().unwrap(), Path::new("/run"), None);
         let document = hathi_config::parse_yaml("", &file).unwrap();
@@ -413,10 +392,10 @@ pub(super) mod tests {
         assert_eq!(plan.certificate_hosts(), ["10.0.0.1", "fd00::9"]);
     }
 
-    #[tokio::test]
-    async fn the_name_of_the_superuser_adds_nothing_to_the_uri() {
+    #[test]
+    fn the_name_of_the_superuser_adds_nothing_to_the_uri() {
         let args = arguments(&[]);
-        let uri = first_node(&args, 1).await.unwrap().connection_string("a@b/c?d=e f", None, &[]);
+        let uri = first_node(&args, 1).connection_string("a@b/c?d=e f", None, &[]);
         assert!(uri.starts_with("postgresql://a%40b%2Fc%3Fd%3De%20f@10.0.0.1:5432/"), "{uri}");
     }
 
@@ -436,12 +415,12 @@ pub(super) mod tests {
         }
     }
 
-    #[tokio::test]
-    async fn five_nodes_wait_for_two_standbys() {
+    #[test]
+    fn five_nodes_wait_for_two_standbys() {
         for (nodes, count, automatic) in
             [(1, None, 1), (4, None, 1), (5, Some(2), 2), (7, Some(3), 3)]
         {
-            let (file, _) = texts(nodes, &[]).await.unwrap();
+            let (file, _) = texts(nodes, &[]).unwrap();
             let dcs = &hathi_config::parse_yaml("", &file).unwrap()["bootstrap"]["dcs"];
             assert_eq!(dcs["synchronous_node_count"].as_u64(), count, "{file}");
             assert_eq!(dcs["automatic_node_count"], automatic, "{file}");
@@ -449,12 +428,12 @@ pub(super) mod tests {
     }
 
     /// The manifests are made from the Helm chart. The members of a chart have no fixed addresses for `pg_hba`.
-    #[tokio::test]
-    async fn the_chart_has_the_settings_of_init() {
+    #[test]
+    fn the_chart_has_the_settings_of_init() {
         let manifests = include_str!("../../../docker/kubernetes/hathi.yaml");
         let config_map = manifests.split("\n---\n").find(|it| it.contains("\nkind: ConfigMap\n"));
         let config_map = hathi_config::parse_yaml("", config_map.unwrap()).unwrap();
-        let (of_init, _) = texts(3, &[]).await.unwrap();
+        let (of_init, _) = texts(3, &[]).unwrap();
         let [chart, init] =
             [config_map["data"]["main.yml"].as_str().unwrap(), &of_init].map(|file| {
                 let mut bootstrap =
@@ -467,26 +446,16 @@ pub(super) mod tests {
         assert_eq!(chart, init);
     }
 
-    #[tokio::test]
-    async fn three_nodes_get_fast_failover_unless_it_is_declined() {
-        let (file, command) = texts(3, &[]).await.unwrap();
-        let document = hathi_config::parse_yaml("", &file).unwrap();
-        assert_eq!(document["bootstrap"]["dcs"]["synchronous_mode"], "quorum");
-        assert!(file.contains("\n    fast_failover: \"on\"\n"), "{file}");
-        assert!(!command.contains("--fast-failover"), "{command}");
-
-        let (file, command) = texts(3, &["--fast-failover", "no"]).await.unwrap();
-        assert!(
-            !file.contains("fast_failover") && file.contains("synchronous_mode: quorum"),
-            "{file}"
-        );
-        assert!(command.contains("--fast-failover no"), "{command}");
-
-        let (file, _) = texts(2, &[]).await.unwrap();
-        assert!(
-            !file.contains("fast_failover") && file.contains("synchronous_mode: quorum"),
-            "{file}"
-        );
-        assert!(texts(2, &["--fast-failover", "yes"]).await.is_err());
+    #[test]
+    fn each_size_gets_fast_failover_unless_it_is_declined() {
+        for nodes in [1, 2, 3, 5] {
+            for (options, expected) in [(&[][..], "on"), (&["--fast-failover", "no"], "off")] {
+                let (file, command) = texts(nodes, options).unwrap();
+                let dcs = &hathi_config::parse_yaml("", &file).unwrap()["bootstrap"]["dcs"];
+                assert_eq!(dcs["synchronous_mode"], "quorum", "{file}");
+                assert_eq!(dcs["fast_failover"], expected, "{file}");
+                assert_eq!(command.contains("--fast-failover no"), expected == "off", "{command}");
+            }
+        }
     }
 }

@@ -67,8 +67,8 @@ mod tests {
     use super::*;
     use serde_json::json;
 
-    #[tokio::test]
-    async fn what_clients_depend_on_comes_back_or_is_named() {
+    #[test]
+    fn what_clients_depend_on_comes_back_or_is_named() {
         let (args, secret) = (arguments(&[]), ClusterSecret::generate().unwrap());
         let same = ClientsNote {
             port: Some(5432),
@@ -92,7 +92,7 @@ mod tests {
                 false,
             ),
         ] {
-            let mut plan = NodePlan { has_tls: true, ..first_node(&args, 1).await.unwrap() };
+            let mut plan = NodePlan { has_tls: true, ..first_node(&args, 1) };
             let document = json!({"bootstrap": {"dcs": {"balancers": balancers}}});
             let lines = resume(&mut plan, original, &secret, Path::new("/a.yml"), &document);
             assert_eq!(lines.len(), usize::from(words.is_some()), "{lines:?}");

@@ -18,10 +18,7 @@ fn each_listed_default_is_the_default() {
     for (path, value) in crate::effective_values::defaults() {
         let written = document(path, value);
         if keys::dynamic().unused(&written).is_empty() {
-            // But for this timeout, which wins over fast failover once it is written.
-            let mut expected = defaults.clone();
-            expected.cluster.has_start_timeout = path == "primary_start_timeout";
-            assert_eq!(effective(&plain, &written).0, expected, "{path}");
+            assert_eq!(effective(&plain, &written).0, defaults, "{path}");
             continue;
         }
         assert_eq!(keys::local().unused(&written), [""; 0], "{path} is no key");

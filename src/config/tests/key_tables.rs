@@ -114,8 +114,8 @@ fn keys_of_bootstrap_watchdog_and_tags() {
         (
             "bootstrap: {dcs: {ttl: 25, mine: [1, x]}}",
             |it| Value::Object(it.first_dynamic()).to_string(),
-            r#"{"synchronous_mode":"quorum","automatic_node_count":1,"check_timeline":true}"#,
-            r#"{"ttl":25,"mine":[1,"x"],"synchronous_mode":"quorum","automatic_node_count":1,"check_timeline":true}"#,
+            r#"{"synchronous_mode":"quorum","automatic_node_count":1,"check_timeline":true,"fast_failover":"on"}"#,
+            r#"{"ttl":25,"mine":[1,"x"],"synchronous_mode":"quorum","automatic_node_count":1,"check_timeline":true,"fast_failover":"on"}"#,
         ),
         (
             "bootstrap: {permit_file: /volume/new}",

@@ -24,10 +24,9 @@ const POLL_MS: u64 = 250;
 /// A DCS that has needed more than this part of the limit to give the lock is slow for every member.
 const SLOW_DCS_DIVISOR: u64 = 5;
 
-/// Returns the limit of fast failover, unless the user has written one.
+/// Returns the limit of fast failover, if it applies.
 fn short_limit_ms(cycle: &Cycle<'_>) -> Option<u64> {
-    let applies = !cycle.settings.has_start_timeout && !cycle.settings.pause;
-    stall_limit_ms(&cycle.settings, &cycle.view).filter(|_| applies)
+    stall_limit_ms(&cycle.settings, &cycle.view).filter(|_| !cycle.settings.pause)
 }
 
 /// Returns the settings for the first steps of a standby that has won an automatic election, if another member could

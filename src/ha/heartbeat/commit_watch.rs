@@ -75,11 +75,8 @@ impl CommitWatch {
 
     /// Returns why this primary gives way, if it does.
     fn reason_to_give_way(&self, settings: &HaSettings) -> Option<StallCause> {
-        let has_users_limit = |cause: &StallCause| match cause {
-            StallCause::Crash | StallCause::Hang => settings.has_start_timeout,
-            StallCause::Disk => settings.primary_disk_timeout_ms > 0,
-            StallCause::Standbys => false,
-        };
+        let has_users_limit =
+            |cause: &StallCause| *cause == StallCause::Disk && settings.primary_disk_timeout_ms > 0;
         // The sessions are lost already. A recovery that ends while the standbys count is quicker than a failover.
         let is_due = |cause: &StallCause| {
             let connects = *cause == StallCause::Standbys && self.confirmed.is_none();

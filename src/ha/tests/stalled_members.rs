@@ -52,7 +52,7 @@ fn a_promotion_ends_after_three_seconds_without_progress() {
         ("too early", |_| (), 2_900, false),
         ("overdue", |_| (), 3_000, true),
         ("pre_promote runs", |it| it.pg.role = Role::Replica, 3_000, false),
-        ("the user's limit", |it| it.settings.has_start_timeout = true, 3_000, false),
+        ("a longer timeout", |it| it.settings.fast_failover_timeout_ms = 2_000, 3_000, false),
         ("no other member", |it| it.probes.clear(), 3_000, false),
         (
             "the archive hangs",

@@ -158,13 +158,11 @@ settings! {
                  `hathi ctl diff` names them.";
         }
         /// Seconds; 0: fail over at once if another member can take over.
-        primary_start_timeout: u32,
-        /// The document sets a time, which wins over the times of fast failover.
-        has_start_timeout: bool = start_timeout {
+        primary_start_timeout: u32 = seconds {
             "primary_start_timeout" | "master_start_timeout" = 300 =>
                 "The time that a crashed primary has to restart before another member takes over; with 0 that happens \
-                 at once. A primary that hangs has at least `ttl`. Fast failover has shorter times unless you set \
-                 this key.";
+                 at once. A primary that hangs has at least `ttl`. Where fast failover is armed, its times apply \
+                 instead.";
         }
         /// Seconds that a stop may take before it turns immediate; 0: no limit.
         primary_stop_timeout: u32 = seconds {
@@ -188,10 +186,10 @@ settings! {
                 "How long an election waits while WAL still arrives from the primary. With 0 it does not wait.";
         }
         /// What the standbys do about a silent primary.
-        fast_failover: FastFailoverMode = word(&FastFailoverMode::NAMES) {
+        fast_failover: FastFailoverMode = fast_failover {
             "fast_failover" = "off" =>
                 "`on` [replaces a dead primary](failover.md) before its lease ends. `observe` only logs what `on` \
-                 would do.";
+                 would do. In a cluster that has the key `automatic_node_count`, the default is `on`.";
         }
         /// Milliseconds of silence after which a primary counts as dead. Below the range a round is shorter than a
         /// busy machine needs for an answer, and above it the lease is as quick.

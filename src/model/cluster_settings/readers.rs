@@ -3,7 +3,8 @@
 use crate::entry::{Entry, as_seconds};
 use crate::numbers::{BaseUnit, boolean, integer, switch};
 use crate::settings::{
-    CrossSiteMode, IgnoredSlot, PermanentSlot, StandbyCluster, SynchronousMode, SynchronousSettings,
+    CrossSiteMode, FastFailoverMode, IgnoredSlot, PermanentSlot, StandbyCluster, SynchronousMode,
+    SynchronousSettings,
 };
 use hathi_dcs::{Timing, is_truthy};
 use serde_json::{Map, Value, json};
@@ -70,9 +71,13 @@ pub(super) fn balancers(setting: &Setting<'_>) -> BTreeMap<String, u16> {
     setting.entry.map().into_iter().filter_map(|(host, _)| read(host)).collect()
 }
 
-/// Reads one of these words.
-pub(super) fn word<T: Copy + Default>(words: &[(&str, T)], setting: &Setting<'_>) -> T {
-    setting.read(|entry| entry.word(words))
+/// Reads `fast_failover`. Without the key it is on in a cluster that hathi has made, and off in one from Patroni. Each
+/// release of hathi has given its clusters `automatic_node_count`, which Patroni does not know.
+pub(super) fn fast_failover(setting: &Setting<'_>) -> FastFailoverMode {
+    if !setting.entry.is_present() && setting.section.get("automatic_node_count").is_present() {
+        return FastFailoverMode::On;
+    }
+    setting.read(|entry| entry.word(&FastFailoverMode::NAMES))
 }
 
 /// Reads a whole number without a unit.
@@ -83,12 +88,6 @@ pub(super) fn number(setting: &Setting<'_>) -> u32 {
 /// Reads bytes, or a size with a unit, such as `16MB`.
 pub(super) fn bytes(setting: &Setting<'_>) -> u64 {
     setting.read(|entry| entry.integer(BaseUnit::Bytes, 0)).unsigned_abs()
-}
-
-/// Reads seconds, and whether the document has a value that asks for a wait.
-pub(super) fn start_timeout(setting: &Setting<'_>) -> (u32, bool) {
-    let seconds = seconds(setting);
-    (seconds, seconds > 0 && setting.entry.is_present())
 }
 
 /// Reads whole seconds, or a time with a unit, such as `2h`.

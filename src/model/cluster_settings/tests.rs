@@ -27,11 +27,25 @@ fn a_default_that_is_written_out_changes_nothing() {
         let document = key.names[0].rsplit('.').fold((key.default)(), nested);
         let issues: RefCell<Vec<String>> = RefCell::default();
         let settings = ClusterSettings::read(&Entry::new(&issues, "", &document));
-        // But for this timeout, which wins over fast failover once it is written.
-        let has_start_timeout = key.names[0] == "primary_start_timeout";
-        let expected = ClusterSettings { has_start_timeout, ..ClusterSettings::default() };
-        assert_eq!(settings, expected, "{document}");
+        assert_eq!(settings, ClusterSettings::default(), "{document}");
         assert!(issues.borrow().is_empty(), "{document}: {issues:?}");
+    }
+}
+
+#[test]
+fn a_cluster_that_hathi_has_made_has_fast_failover_unless_it_names_the_key() {
+    use FastFailoverMode::{Observe, Off, On};
+    for (document, expected) in [
+        (json!({"automatic_node_count": 1}), On),
+        (json!({"automatic_node_count": 2, "synchronous_node_count": 1}), On),
+        (json!({"automatic_node_count": 1, "fast_failover": null}), On),
+        (json!({"automatic_node_count": 1, "fast_failover": "off"}), Off),
+        (json!({"automatic_node_count": 1, "fast_failover": false}), Off),
+        (json!({"automatic_node_count": 1, "fast_failover": "observe"}), Observe),
+        (json!({"synchronous_mode": true, "synchronous_mode_strict": true}), Off),
+    ] {
+        let settings = ClusterSettings::read(&Entry::new(&(), "", &document));
+        assert_eq!(settings.fast_failover, expected, "{document}");
     }
 }
 
