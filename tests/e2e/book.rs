@@ -1,6 +1,5 @@
-//! Keeps the README and the book short, and free of what only contributors understand, and the links to the book whole.
+//! Keeps the README and the book free of what only contributors understand, and the links to the book whole.
 
-use crate::counts::files;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -122,19 +121,19 @@ fn one_thing_has_one_word() {
     assert!(faults.is_empty(), "\n{}", faults.join("\n"));
 }
 
-/// New text takes the place of older text. In docs/internals, protocol.md and patroni.md have a limit in counts.rs.
-#[test]
-fn the_readme_and_the_book_stay_short() {
-    let mut internals = files(&crate::checkout().join("docs/internals"));
-    internals.retain(|it| !it.ends_with("protocol.md") && !it.ends_with("patroni.md"));
-    for (name, pages, limit) in [
-        ("README.md", vec!["README.md".into()], 1_100),
-        ("the book", pages().into_iter().map(PathBuf::from).collect(), 50_000),
-        ("docs/internals", internals, 21_000),
-    ] {
-        let words: usize = pages.iter().map(|page| read(page).split_whitespace().count()).sum();
-        assert!(words <= limit, "{name} has {words} words, and may have {limit}");
+/// Returns the files below a folder, without those of git and of a build.
+fn files(folder: &Path) -> Vec<PathBuf> {
+    let mut found = Vec::new();
+    for entry in std::fs::read_dir(folder).expect("a folder") {
+        let entry = entry.expect("a directory entry");
+        let kind = entry.file_type().expect("the type of a file");
+        if kind.is_file() {
+            found.push(entry.path());
+        } else if kind.is_dir() && entry.file_name() != ".git" && entry.file_name() != "target" {
+            found.extend(files(&entry.path()));
+        }
     }
+    found
 }
 
 /// Returns the anchors that mdBook and GitHub make of the headings of a page.

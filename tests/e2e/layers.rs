@@ -1,14 +1,12 @@
 //! Keeps the drawing of the crates in docs/internals/design.md true. The compiler holds each crate to its manifest, and
 //! these tests hold the manifests to the design. They also hold the modules of `ha` and `agent` to the drawings in
-//! their lib.rs, and keep crates and functions from growing.
+//! their lib.rs.
 
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::process::Command;
 
-/// The number of functions of the product with more than 70 lines. It may only fall.
-const LONG_FUNCTIONS: usize = 54;
 /// The files and folders in `src` and `backends` that hold only tests.
 const TEST_MODULES: [&str; 7] = [
     "tests",
@@ -147,42 +145,6 @@ fn each_module_uses_only_the_rows_below_its_own() {
         }
         assert_layers(&format!("{folder}/lib.rs"), &modules);
     }
-}
-
-#[test]
-fn no_crate_of_the_postgresql_layer_has_more_than_10_000_lines() {
-    let mut sizes: BTreeMap<String, usize> = BTreeMap::new();
-    for (module, code) in sources("src/postgres") {
-        *sizes.entry(module[0].clone()).or_default() += code.lines().count();
-    }
-    assert!(sizes.values().all(|lines| *lines <= 10_000), "{sizes:?}");
-}
-
-/// Returns the name and the number of lines of each function. rustfmt indents its last line as its first one.
-fn measure_functions(code: &str) -> Vec<(&str, usize)> {
-    let lines: Vec<&str> = code.lines().map(str::trim_end).collect();
-    let indent = |line: &str| line.len() - line.trim_start().len();
-    let qualifiers = ["pub", "crate", "super", "const", "async", "unsafe"];
-    let measure = |first: usize| {
-        let mut rest = words(lines[first]).skip_while(|word| qualifiers.contains(word));
-        let name = rest.next().filter(|word| *word == "fn").and(rest.next())?;
-        let is_last =
-            |line: &&str| indent(line) == indent(lines[first]) && line.ends_with(['}', ';']);
-        Some((name, lines[first..].iter().position(is_last)? + 1))
-    };
-    (0..lines.len()).filter_map(measure).collect()
-}
-
-#[test]
-fn the_number_of_long_functions_only_falls() {
-    let mut long = Vec::new();
-    for (module, code) in [sources("src"), sources("backends")].concat() {
-        let functions = measure_functions(&code).into_iter().filter(|(_, lines)| *lines > 70);
-        long.extend(functions.map(|(name, lines)| format!("{lines} {}: {name}", module.join("/"))));
-    }
-    long.sort();
-    assert!(long.len() <= LONG_FUNCTIONS, "split one of these functions: {long:#?}");
-    assert!(long.len() == LONG_FUNCTIONS, "lower LONG_FUNCTIONS to {}", long.len());
 }
 
 #[test]

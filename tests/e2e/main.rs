@@ -2,30 +2,33 @@
 //!
 //! Each test is a process of its own (cargo-nextest), because some change their user or enter namespaces. A test never
 //! looks whether it can run: it fails without what it needs, and `scripts/test` leaves it out by name.
-//! `.config/nextest.toml` says which tests belong to the default tier.
+//! The names of its modules say to which tier it belongs (`.config/nextest.toml`).
 
-mod as_root;
 mod blackbox;
-mod book;
-mod counts;
 mod ctl;
-mod demo;
-mod differences;
-mod guard_memory;
 mod interop;
-mod journal;
-mod layers;
 mod local_postgres;
 mod neighbours;
 mod network;
-mod program_exit;
 mod rest;
 mod route;
 mod scripts;
-mod stored;
+mod shared;
 mod stores;
-mod tiers;
-mod validate_config;
+
+#[path = "."]
+mod quick {
+    mod as_root;
+    mod book;
+    mod demo;
+    mod differences;
+    mod guard_memory;
+    mod journal;
+    mod layers;
+    mod program_exit;
+    mod stored;
+    mod validate_config;
+}
 
 use std::path::Path;
 use std::sync::LazyLock;

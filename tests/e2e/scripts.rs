@@ -1,6 +1,5 @@
 //! The checks that are shell scripts: the book, the containers and the packages.
 
-use crate::neighbours::{check_row, version};
 use std::process::Command;
 
 /// Runs a script, by its path in the checkout. It inherits `HATHI_BINARY`.
@@ -29,89 +28,8 @@ fn the_book_is_built() {
 }
 
 #[test]
-fn the_compose_files_of_raft_and_etcd_make_clusters() {
-    succeeds("tests/scripts/docker-smokes", &["raft", "etcd"]);
-}
-
-#[test]
-fn the_compose_files_of_other_stores_make_clusters() {
-    succeeds("tests/scripts/docker-smokes", &["consul", "zookeeper", "redis"]);
-}
-
-#[test]
-fn each_operation_on_pods_keeps_the_rows() {
-    succeeds("docker/scripts/manifests", &["--check"]);
-    succeeds("docker/scripts/docker-bases", &["--debian"]);
-    let arguments = "kubernetes configmaps book values smoke api_server_away";
-    succeeds("docker/smoke", &Vec::from_iter(arguments.split(' ')));
-}
-
-#[test]
-fn each_operation_keeps_the_rows_with_endpoints_and_beside_patroni() {
-    succeeds("docker/scripts/docker-bases", &["--debian"]);
-    succeeds("docker/smoke", &["kubernetes", "one_patroni", "endpoints"]);
-}
-
-#[test]
-fn each_operation_of_the_book_works_on_pods() {
-    succeeds("docker/scripts/docker-bases", &["--debian"]);
-    succeeds(
-        "docker/smoke",
-        &["kubernetes", "backups", "upgrades", "secrets", "settings", "nodes"],
-    );
-}
-
-#[test]
 fn the_files_of_the_packages_are_right() {
     succeeds("tests/scripts/package-smoke", &["files", crate::hathi()]);
-}
-
-#[test]
-fn the_packages_are_installed_by_dpkg() {
-    succeeds(
-        "tests/scripts/package-smoke",
-        &["deb", crate::hathi(), &crate::earlier_hathi().to_string_lossy()],
-    );
-}
-
-#[test]
-fn the_packages_are_installed_on_debian_13() {
-    let earlier = crate::earlier_hathi();
-    succeeds_on(
-        "trixie",
-        "tests/scripts/package-smoke",
-        &["deb", crate::hathi(), &earlier.to_string_lossy()],
-    );
-    let ask = "docker run --rm --network none hathi-systemd:trixie";
-    let [systemd, openssl] = ["systemctl --version", "openssl version"]
-        .map(|command| version(&format!("{ask} {command}")));
-    let oldest = version("apt-cache policy systemd | grep Candidate");
-    let newest = format!("13, with systemd {systemd} and OpenSSL {openssl}");
-    let oldest = format!("12, with systemd {}", oldest.split('.').next().unwrap_or_default());
-    check_row("Debian", &oldest, &newest, "Ubuntu");
-}
-
-#[test]
-fn the_packages_are_installed_from_a_signed_repository() {
-    succeeds("tests/scripts/repository-smoke", &[crate::hathi()]);
-}
-
-#[test]
-fn the_packages_are_installed_by_rpm() {
-    succeeds(
-        "tests/scripts/package-smoke",
-        &["rpm", crate::hathi(), &crate::earlier_hathi().to_string_lossy()],
-    );
-}
-
-#[test]
-fn the_packages_are_installed_by_ansible() {
-    succeeds("tests/scripts/ansible-smoke", &[crate::hathi()]);
-}
-
-#[test]
-fn the_packages_move_a_cluster_from_patroni_and_back() {
-    succeeds("tests/scripts/patroni-smoke", &[crate::hathi()]);
 }
 
 #[test]
@@ -136,5 +54,96 @@ fn a_release_needs_a_clean_checkout_and_a_changelog() {
     ] {
         let (status, said) = shell(line);
         assert!(status == Some(1) && said.contains(why) && said.lines().count() == 1, "{said}");
+    }
+}
+
+mod containers {
+    use super::succeeds;
+
+    #[test]
+    fn the_compose_files_of_raft_and_etcd_make_clusters() {
+        succeeds("tests/scripts/docker-smokes", &["raft", "etcd"]);
+    }
+
+    #[test]
+    fn each_operation_on_pods_keeps_the_rows() {
+        succeeds("docker/scripts/manifests", &["--check"]);
+        succeeds("docker/scripts/docker-bases", &["--debian"]);
+        let arguments = "kubernetes configmaps book values smoke api_server_away";
+        succeeds("docker/smoke", &Vec::from_iter(arguments.split(' ')));
+    }
+
+    #[test]
+    fn the_packages_are_installed_by_dpkg() {
+        succeeds(
+            "tests/scripts/package-smoke",
+            &["deb", crate::hathi(), &crate::earlier_hathi().to_string_lossy()],
+        );
+    }
+
+    #[test]
+    fn the_packages_are_installed_from_a_signed_repository() {
+        succeeds("tests/scripts/repository-smoke", &[crate::hathi()]);
+    }
+
+    #[test]
+    fn the_packages_are_installed_by_rpm() {
+        succeeds(
+            "tests/scripts/package-smoke",
+            &["rpm", crate::hathi(), &crate::earlier_hathi().to_string_lossy()],
+        );
+    }
+
+    #[test]
+    fn the_packages_are_installed_by_ansible() {
+        succeeds("tests/scripts/ansible-smoke", &[crate::hathi()]);
+    }
+
+    #[test]
+    fn the_packages_move_a_cluster_from_patroni_and_back() {
+        succeeds("tests/scripts/patroni-smoke", &[crate::hathi()]);
+    }
+
+    mod long {
+        use crate::neighbours::{check_row, version};
+        use crate::scripts::{succeeds, succeeds_on};
+
+        #[test]
+        fn the_compose_files_of_other_stores_make_clusters() {
+            succeeds("tests/scripts/docker-smokes", &["consul", "zookeeper", "redis"]);
+        }
+
+        #[test]
+        fn each_operation_keeps_the_rows_with_endpoints_and_beside_patroni() {
+            succeeds("docker/scripts/docker-bases", &["--debian"]);
+            succeeds("docker/smoke", &["kubernetes", "one_patroni", "endpoints"]);
+        }
+
+        #[test]
+        fn each_operation_of_the_book_works_on_pods() {
+            succeeds("docker/scripts/docker-bases", &["--debian"]);
+            succeeds(
+                "docker/smoke",
+                &["kubernetes", "backups", "upgrades", "secrets", "settings", "nodes"],
+            );
+        }
+
+        #[test]
+        fn the_packages_are_installed_on_debian_13() {
+            let earlier = crate::earlier_hathi();
+            succeeds_on(
+                "trixie",
+                "tests/scripts/package-smoke",
+                &["deb", crate::hathi(), &earlier.to_string_lossy()],
+            );
+            let ask = "docker run --rm --network none hathi-systemd:trixie";
+            let [systemd, openssl] = ["systemctl --version", "openssl version"]
+                .map(|command| version(&format!("{ask} {command}")));
+            let oldest = version("apt-cache policy systemd | grep Candidate");
+            let newest = format!("13, with systemd {systemd} and OpenSSL {openssl}");
+            let oldest =
+                format!("12, with systemd {}", oldest.split('.').next().unwrap_or_default());
+            check_row("Debian", &oldest, &newest, "Ubuntu");
+        }
     }
 }

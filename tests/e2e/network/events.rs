@@ -2,23 +2,18 @@
 
 use super::network_test::NetworkTest;
 use super::on_machines;
+use crate::shared::{Expected, compare_interruptions, events, gaps, steps};
+use chrono::{DateTime, Utc};
 use hathi_test_support::process::signal_pid;
-use hathi_test_support::{sql, stall};
+use hathi_test_support::sql;
 use rustix::process::Signal;
 use serde_json::{Value, json};
-use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::time::{Duration, Instant};
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// Returns the entries as `hathi ctl` prints them for programs.
-async fn events(test: &NetworkTest) -> Result<Vec<Value>, String> {
-    let (_, said) = test.cluster.run_ctl(test.primary, "events -f json").await;
-    serde_json::from_str(&said).map_err(|why| format!("{why}: {said}"))
-}
-
-/// Waits for an entry that has these fields. A text counts if the field contains it.
-async fn entry(test: &NetworkTest, fields: Value) -> Value {
+/// Returns the last entry that has these fields. A text counts if the field contains it.
+fn find(all: &[Value], fields: &Value) -> Result<Value, String> {
     let has = |entry: &Value, (key, wanted): (&String, &Value)| match (
         entry[key].as_str(),
         wanted.as_str(),
@@ -26,12 +21,13 @@ async fn entry(test: &NetworkTest, fields: Value) -> Value {
         (Some(text), Some(part)) => text.contains(part),
         _ => entry[key] == *wanted,
     };
-    let probe = || async {
-        let all = events(test).await?;
-        let fits =
-            |entry: &&Value| fields.as_object().expect("fields").iter().all(|it| has(entry, it));
-        all.iter().rfind(fits).cloned().ok_or_else(|| json!(all).to_string())
-    };
+    let fits = |entry: &&Value| fields.as_object().expect("fields").iter().all(|it| has(entry, it));
+    all.iter().rfind(fits).cloned().ok_or_else(|| json!(all).to_string())
+}
+
+/// Waits for such an entry.
+async fn entry(test: &NetworkTest, fields: Value) -> Value {
+    let probe = || async { find(&events(test).await?, &fields) };
     test.cluster.wait(&format!("an event with {fields}"), probe).await
 }
 
@@ -94,7 +90,7 @@ fn a_power_cut_of_all_machines_has_its_whole_length() {
                 let mut listed = events(&test).await?;
                 listed.retain(|it| it["writes_stopped_ms"].is_u64());
                 let last = listed.last().filter(|it| it["what"].to_string().contains("went down"));
-                compare(Failure::LoseBothStandbys, last.cloned().as_slice(), &gaps(&test, began))
+                compare_interruptions(last.cloned().as_slice(), &gaps(&test, began))
             };
             test.cluster.wait("an entry as long as the outage", probe).await;
             if returns_leader {
@@ -104,190 +100,119 @@ fn a_power_cut_of_all_machines_has_its_whole_length() {
     });
 }
 
-#[derive(Clone, Copy, Debug)]
-enum Failure {
-    PowerOff,
-    Unplug,
-    Freeze,
-    KillPostmaster,
-    KillBackend,
-    StopAgent,
-    Switchover,
-    Restart,
-    LoseOneStandby,
-    LoseBothStandbys,
-}
-
-/// Causes the failure, waits until writes go on, and repairs it.
-async fn play(test: &mut NetworkTest, failure: Failure) {
-    let (old, one, other) = (test.primary, test.replica(), test.other_replica());
-    let (began, name) = (Instant::now(), test.cluster.nodes[old].name.clone());
-    match failure {
-        Failure::PowerOff => {
-            test.cluster.power_off(old);
-            test.another_writes(old, began).await;
-            test.cluster.power_on(old);
-        }
-        Failure::Unplug => {
-            test.network.unplug(old);
-            test.another_writes(old, began).await;
-            test.network.plug(old);
-        }
-        Failure::Freeze => {
-            test.cluster.freeze_node(old);
-            test.another_writes(old, began).await;
-            test.cluster.thaw_node(old);
-        }
-        Failure::KillPostmaster => test.cluster.kill_postmaster(old),
-        Failure::KillBackend => kill_backend(test).await,
-        Failure::StopAgent => {
-            test.cluster.stop_agent(old).await;
-            test.another_writes(old, began).await;
-            test.cluster.start_agent(old);
-        }
-        Failure::Switchover | Failure::Restart => {
-            let words = match failure {
-                Failure::Restart => format!("restart hathi-test {name} --force"),
-                _ => format!("switchover --force --candidate {}", test.cluster.nodes[one].name),
-            };
-            let (code, said) = test.cluster.run_ctl(one, &words).await;
-            assert_eq!(code, 0, "{said}");
-        }
-        // These two last for some seconds.
-        Failure::LoseOneStandby => {
-            test.cluster.power_off(one);
-            tokio::time::sleep(3 * SECOND).await;
-            test.cluster.power_on(one);
-        }
-        Failure::LoseBothStandbys => {
-            for standby in [one, other] {
-                test.cluster.freeze_node(standby);
-            }
-            tokio::time::sleep(3 * SECOND).await;
-            for standby in [one, other] {
-                test.cluster.thaw_node(standby);
-            }
-        }
-    }
+/// Waits until writes go on, and until an interruption since `began` has these fields. The audit holds its times to the
+/// writers'.
+async fn listed(test: &mut NetworkTest, began: DateTime<Utc>, fields: Value) {
     // A killed process may still have answered a moment later.
-    test.writes(Instant::now() + SECOND / 2).await;
-    test.cluster.healthy().await;
-    test.primary = test.ready().await;
-    test.writes(Instant::now()).await;
-}
-
-/// Returns the times after `since` in which no row was acknowledged for over half a second, or the primary changed.
-fn gaps(test: &NetworkTest, since: Instant) -> Vec<(Instant, Instant)> {
-    test.writers.with_rows(|rows| {
-        let pairs = rows.array_windows().filter(|[_, next]| next.acked > since);
-        let pairs = pairs
-            .filter(|[last, next]| next.acked - last.acked > SECOND / 2 || next.node != last.node);
-        pairs.map(|[last, next]| (last.acked, next.acked)).collect()
-    })
-}
-
-/// Holds the interruptions that were listed during one failure to the gaps of the writers.
-fn compare(failure: Failure, listed: &[Value], gaps: &[(Instant, Instant)]) -> Result<(), String> {
-    let complaint = |what| {
-        Err(format!(
-            "{failure:?}: {what}: {}; the writers saw {:?}",
-            json!(listed),
-            Vec::from_iter(gaps.iter().map(|(from, to)| *to - *from))
-        ))
+    test.primary = test.writes(Instant::now() + SECOND / 2).await;
+    let probe = || async {
+        let mut all = events(test).await?;
+        all.retain(|entry| {
+            let ended = entry["ended_at"].as_str().and_then(|at| at.parse::<DateTime<Utc>>().ok());
+            entry["writes_stopped_ms"].is_u64() && ended > Some(began)
+        });
+        find(&all, &fields)
     };
-    let mut unlisted = gaps.to_vec();
-    let ends_sessions = !matches!(failure, Failure::LoseOneStandby | Failure::LoseBothStandbys);
-    for entry in listed {
-        let ms = Duration::from_millis(entry["writes_stopped_ms"].as_u64().expect("a duration"));
-        let at: chrono::DateTime<chrono::Utc> =
-            entry["at"].as_str().expect("a time").parse().expect("a time");
-        let at = Instant::now() - (chrono::Utc::now() - at).to_std().unwrap_or_default();
-        let fits = |(from, to): &(Instant, Instant)| {
-            let limit = SECOND + stall::allowance(*from, *to);
-            ms.abs_diff(*to - *from) <= limit && at.max(*from) - at.min(*from) <= limit
-        };
-        match unlisted.iter().position(fits) {
-            Some(index) => drop(unlisted.remove(index)),
-            // The gap may be too short to be seen.
-            None if ends_sessions && listed.len() == 1 && ms < SECOND => {}
-            None => return complaint("an entry is invented, or has the wrong times"),
-        }
-    }
-    let is_long =
-        |(from, to): &(Instant, Instant)| *to - *from > 2 * SECOND + stall::allowance(*from, *to);
-    if unlisted.iter().any(is_long) || ends_sessions && listed.is_empty() {
-        return complaint("an entry is missing");
-    }
-    let says = |text: &str| json!(listed).to_string().contains(text);
-    let has_cause = match failure {
-        Failure::KillPostmaster | Failure::KillBackend => says("crashed"),
-        Failure::StopAgent => says("was stopped") && says(r#""commits_lost":false"#),
-        Failure::Switchover => says("handed over") && says("@") && says(r#""commits_lost":false"#),
-        Failure::Restart => says("was restarted") && says("@"),
-        Failure::PowerOff | Failure::Unplug | Failure::Freeze => {
-            says(r#""kind":"failover""#) && says(r#""commits_lost":false"#)
-        }
-        Failure::LoseOneStandby | Failure::LoseBothStandbys => true,
-    };
-    if has_cause { Ok(()) } else { complaint("the cause, the requester or the loss is wrong") }
+    test.cluster.wait(&format!("an interruption with {fields}"), probe).await;
 }
 
-/// Each kind of failure comes twice, in a random order. `HATHI_EVENTS_SEED` repeats an order.
-#[test]
-fn twenty_random_failures_are_listed_as_the_clients_saw_them() {
-    use Failure::*;
-    let seed = std::env::var("HATHI_EVENTS_SEED")
-        .map_or_else(|_| u64::from(std::process::id()), |it| it.parse().expect("a number"));
-    let failures = [
-        PowerOff,
-        Unplug,
-        Freeze,
-        KillPostmaster,
-        KillBackend,
-        StopAgent,
-        Switchover,
-        Restart,
-        LoseOneStandby,
-        LoseBothStandbys,
-    ]
-    .repeat(2);
-    let mut failures = Vec::from_iter(failures.into_iter().enumerate());
-    failures.sort_by_key(|(index, _)| {
-        BuildHasherDefault::<DefaultHasher>::new().hash_one((seed, index))
-    });
-    println!("seed {seed}: {failures:?}");
-    on_machines(3, |network| async move {
-        // Repeated failovers disarm the cluster for a ttl.
-        let dcs = json!({"ttl": 12, "loop_wait": 2, "retry_timeout": 4});
-        let mut test = NetworkTest::start(network, dcs).await;
-        let mut played = Vec::new();
-        for (_, failure) in failures {
-            let began = (Instant::now(), chrono::Utc::now() - SECOND / 2);
-            play(&mut test, failure).await;
-            // The next failure must not take the only member that knows of this one.
-            test.keeps_writing(test.primary, 3 * SECOND, 5 * SECOND).await;
-            played.push((failure, began, gaps(&test, began.0)));
-        }
-        let probe = || async {
-            let mut all = events(&test).await?;
-            all.retain(|it| it["writes_stopped_ms"].is_u64());
-            let mut complaints = Vec::new();
-            for (failure, (_, began), gaps) in played.iter().rev() {
-                let is_later = |it: &mut Value| {
-                    serde_json::from_value(it["at"].clone())
-                        .is_ok_and(|at: chrono::DateTime<chrono::Utc>| at >= *began)
-                };
-                let listed = Vec::from_iter(all.extract_if(.., is_later));
-                complaints.extend(compare(*failure, &listed, gaps).err());
-            }
-            if complaints.is_empty() { Ok(()) } else { Err(complaints.join("\n")) }
-        };
-        println!("{}", test.cluster.run_ctl(test.primary, "events").await.1);
-        test.cluster.wait("a list that agrees with the writers", probe).await;
-        let (_, lines) = test.cluster.run_ctl(test.primary, "events").await;
-        assert!(!lines.lines().any(|line| line.ends_with("; writes stopped")), "{lines}");
-        // A primary that is unplugged goes on writing commits, which are never confirmed.
-        entry(&test, json!({"kind": "discard", "kept_wal": "/wal-"})).await;
-        test.end(&[]).await;
-    });
+fn failover() -> Value {
+    json!({"kind": "failover", "commits_lost": false})
+}
+
+async fn a_death_is_listed(test: &mut NetworkTest) -> Expected {
+    let (old, began) = (test.primary, Utc::now());
+    test.cluster.power_off(old);
+    test.another_writes(old, Instant::now()).await;
+    test.cluster.power_on(old);
+    listed(test, began, failover()).await;
+    Expected::NEW_LEADER
+}
+
+/// The client on the unplugged machine goes on writing commits, which are never confirmed.
+async fn an_unplugged_primary_is_listed_with_what_it_discards(test: &mut NetworkTest) -> Expected {
+    let (old, began) = (test.primary, Utc::now());
+    test.network.unplug(old);
+    test.another_writes(old, Instant::now()).await;
+    test.network.plug(old);
+    listed(test, began, failover()).await;
+    let name = &test.cluster.nodes[old].name;
+    entry(test, json!({"kind": "discard", "member": name, "kept_wal": "/wal-"})).await;
+    Expected::NEW_LEADER
+}
+
+async fn a_frozen_primary_is_listed(test: &mut NetworkTest) -> Expected {
+    let (old, began) = (test.primary, Utc::now());
+    test.cluster.freeze_node(old);
+    test.another_writes(old, Instant::now()).await;
+    test.cluster.thaw_node(old);
+    listed(test, began, failover()).await;
+    Expected::NEW_LEADER
+}
+
+async fn a_killed_postmaster_is_listed(test: &mut NetworkTest) -> Expected {
+    let began = Utc::now();
+    test.cluster.kill_postmaster(test.primary);
+    listed(test, began, json!({"what": "crashed"})).await;
+    Expected::CRASH
+}
+
+async fn a_killed_backend_is_listed(test: &mut NetworkTest) -> Expected {
+    let began = Utc::now();
+    kill_backend(test).await;
+    listed(test, began, json!({"what": "crashed"})).await;
+    Expected::CRASH
+}
+
+async fn a_stopped_agent_is_listed(test: &mut NetworkTest) -> Expected {
+    let (old, began) = (test.primary, Utc::now());
+    test.cluster.stop_agent(old).await;
+    test.another_writes(old, Instant::now()).await;
+    test.cluster.start_agent(old);
+    listed(test, began, json!({"what": "was stopped", "commits_lost": false})).await;
+    Expected::NEW_LEADER
+}
+
+async fn a_switchover_is_listed_with_its_requester(test: &mut NetworkTest) -> Expected {
+    let (next, began) = (test.replica(), Utc::now());
+    let words = format!("switchover --force --candidate {}", test.cluster.nodes[next].name);
+    let (code, said) = test.cluster.run_ctl(next, &words).await;
+    assert_eq!(code, 0, "{said}");
+    listed(test, began, json!({"what": "handed over", "asked_by": "@", "commits_lost": false}))
+        .await;
+    let (_, lines) = test.cluster.run_ctl(test.primary, "events").await;
+    assert!(!lines.lines().any(|line| line.ends_with("; writes stopped")), "{lines}");
+    Expected::NEW_LEADER
+}
+
+async fn a_restart_is_listed_with_its_requester(test: &mut NetworkTest) -> Expected {
+    let began = Utc::now();
+    let words = format!("restart hathi-test {} --force", test.cluster.nodes[test.primary].name);
+    let (code, said) = test.cluster.run_ctl(test.replica(), &words).await;
+    assert_eq!(code, 0, "{said}");
+    listed(test, began, json!({"what": "was restarted", "asked_by": "@"})).await;
+    Expected::INTERRUPTION
+}
+
+async fn a_standby_is_off_for_some_seconds(test: &mut NetworkTest) -> Expected {
+    test.cluster.power_off(test.replica());
+    tokio::time::sleep(3 * SECOND).await;
+    test.cluster.power_on(test.replica());
+    Expected::CALM
+}
+
+async fn both_standbys_stand_still_for_some_seconds(test: &mut NetworkTest) -> Expected {
+    let standbys = [test.replica(), test.other_replica()];
+    standbys.iter().for_each(|standby| test.cluster.freeze_node(*standby));
+    tokio::time::sleep(3 * SECOND).await;
+    standbys.iter().for_each(|standby| test.cluster.thaw_node(*standby));
+    Expected::INTERRUPTION.held_for(3 * SECOND)
+}
+
+steps! {
+    quick: a_death_is_listed, a_killed_backend_is_listed, a_switchover_is_listed_with_its_requester,
+        a_standby_is_off_for_some_seconds;
+    full: an_unplugged_primary_is_listed_with_what_it_discards, a_frozen_primary_is_listed,
+        a_killed_postmaster_is_listed, a_stopped_agent_is_listed, a_restart_is_listed_with_its_requester,
+        both_standbys_stand_still_for_some_seconds;
 }

@@ -18,7 +18,7 @@ mod frozen;
 mod identity;
 mod init;
 mod modes;
-mod network_test;
+pub mod network_test;
 mod overload;
 mod patroni_tools;
 mod recipes;

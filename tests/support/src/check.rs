@@ -31,8 +31,13 @@ impl Loss {
 /// Checks the rows of the current leader against the journal, and the journal against itself. Returns how
 /// many acknowledged rows are missing within the permitted stretches.
 pub async fn verify(cluster: &Cluster, written: &Written, permitted: &[Loss]) -> usize {
-    assert!(!written.accepted.is_empty(), "no row was ever accepted\n{}", cluster.report());
-    one_primary(&written.accepted).unwrap_or_else(|e| panic!("{e}\n{}", cluster.report()));
+    no_row_is_lost(cluster, &written.accepted, permitted).await
+}
+
+/// As [`verify`], for the rows of writers that may go on.
+pub async fn no_row_is_lost(cluster: &Cluster, accepted: &[Accepted], permitted: &[Loss]) -> usize {
+    assert!(!accepted.is_empty(), "no row was ever accepted\n{}", cluster.report());
+    one_primary(accepted).unwrap_or_else(|e| panic!("{e}\n{}", cluster.report()));
     let ask = format!("SELECT id FROM {TABLE}");
     let rows = cluster
         .wait("the leader's rows", || async {
@@ -42,19 +47,18 @@ pub async fn verify(cluster: &Cluster, written: &Written, permitted: &[Loss]) ->
         .await;
     let present: HashSet<u64> =
         rows.into_iter().flatten().flatten().filter_map(|v| v.parse().ok()).collect();
-    let missing: Vec<&Accepted> =
-        written.accepted.iter().filter(|a| !present.contains(&a.id)).collect();
+    let missing: Vec<&Accepted> = accepted.iter().filter(|a| !present.contains(&a.id)).collect();
     let excused = |a: &Accepted| permitted.iter().any(|l| a.acked >= l.from && a.acked <= l.to);
     let lost: Vec<&&Accepted> = missing.iter().filter(|a| !excused(a)).collect();
     assert!(
         lost.is_empty(),
         "{} of {} acknowledged rows are gone; the first: {:?}\n{}",
         lost.len(),
-        written.accepted.len(),
+        accepted.len(),
         lost.first(),
         cluster.report()
     );
-    if let Some(hole) = hole(&written.accepted, &present, &missing) {
+    if let Some(hole) = hole(accepted, &present, &missing) {
         panic!("{hole}\n{}", cluster.report());
     }
     missing.len()

@@ -60,7 +60,7 @@ pub struct ClusterOptions {
     pub store: Store,
     /// The hathi binary under test.
     pub hathi: PathBuf,
-    /// True if `hathi init` writes the files (needs `network`). Otherwise they are those of [`yaml::node`].
+    /// True if `hathi init` writes the files. Otherwise they are those of [`yaml::node`].
     pub is_from_init: bool,
     /// Changes to `bootstrap.dcs`: to that of `hathi init`, or to [`yaml::default_dcs`].
     pub dcs: Value,
@@ -75,15 +75,20 @@ pub struct ClusterOptions {
     pub wall_clocks: bool,
     /// The option `--floating-address` of `hathi init`. The caller starts the routers ([`crate::floating_address`]).
     pub floating_address: Option<IpAddr>,
+    /// Gives `hathi init` the option `--backup`, with the directory `repository` of the cluster.
+    pub has_backups: bool,
+    /// A directory whose programs the agents find before those of the system.
+    pub first_in_path: Option<PathBuf>,
 }
 
 impl ClusterOptions {
+    /// The cluster that users get: three nodes with the files of `hathi init`.
     pub fn new(agent: Agent, store: Store, hathi: &str) -> Self {
         let (dcs, local) = (json!({}), json!({}));
         let hathi = PathBuf::from(hathi);
         let etcd = EtcdVersion::V35;
         let (network, name_server, wall_clocks) = (None, None, false);
-        let (nodes, is_from_init) = (3, false);
+        let (nodes, is_from_init) = (3, true);
         Self {
             nodes,
             agent,
@@ -97,7 +102,15 @@ impl ClusterOptions {
             name_server,
             wall_clocks,
             floating_address: None,
+            has_backups: false,
+            first_in_path: None,
         }
+    }
+
+    /// Gives the nodes a file as a user of Patroni has it: no synchronous mode, no TLS, and no fast failover. This is
+    /// only for a test that is about those defaults, or has a member with Patroni.
+    pub fn with_patronis_defaults(self) -> Self {
+        Self { is_from_init: false, ..self }
     }
 
     /// Puts a node on each machine of `network`, with the file that `hathi init` writes there.
@@ -122,6 +135,8 @@ pub struct Node {
     pub rest_port: u16,
     pub agent: Agent,
     is_from_init: bool,
+    /// The bytes at the beginning of its log that [`Cluster::forget_logs`] has hidden.
+    forgotten_log: usize,
     machine: Option<Arc<Machine>>,
     process: Option<Process>,
 }
@@ -157,6 +172,12 @@ impl Node {
 
     pub fn log(&self) -> PathBuf {
         self.dir.join("agent.log")
+    }
+
+    /// The text of its log, since the last [`Cluster::forget_logs`].
+    pub fn log_text(&self) -> String {
+        let log = std::fs::read(self.log()).unwrap_or_default();
+        String::from_utf8_lossy(log.get(self.forgotten_log..).unwrap_or(&log)).into_owned()
     }
 
     pub fn data(&self) -> PathBuf {
@@ -346,7 +367,6 @@ impl Cluster {
         if self.options.network.is_some() {
             return self.node_on_machine(name, i);
         }
-        assert!(!self.options.is_from_init, "`hathi init` needs a network");
         Node {
             dir: self.new_directory(&name),
             name,
@@ -354,7 +374,8 @@ impl Cluster {
             pg_port: ports::free_port(),
             rest_port: ports::free_port(),
             agent: self.options.agent,
-            is_from_init: false,
+            is_from_init: self.options.is_from_init,
+            forgotten_log: 0,
             machine: None,
             process: None,
         }
@@ -372,6 +393,7 @@ impl Cluster {
             rest_port: network::REST_PORT,
             agent: self.options.agent,
             is_from_init: self.options.is_from_init,
+            forgotten_log: 0,
             machine: Some(machine),
             process: None,
         }
@@ -454,9 +476,11 @@ impl Cluster {
     }
 
     fn plain_environment(&self, command: &mut Command) {
+        let first =
+            self.options.first_in_path.as_ref().map_or_default(|it| format!("{}:", it.display()));
         command
             .env_clear()
-            .env("PATH", "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin")
+            .env("PATH", first + "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin")
             .env("LANG", "C.UTF-8")
             .env("HOME", self.dir.path())
             .env("RUST_BACKTRACE", "1")
@@ -789,6 +813,11 @@ impl Cluster {
     /// them.
     pub async fn tag(&self, i: usize, tags: &Value) {
         self.change_file(i, |file| file["tags"] = tags.clone());
+        self.await_tags(i, tags).await;
+    }
+
+    /// Waits until all running agents know that node `i` has exactly these tags.
+    pub async fn await_tags(&self, i: usize, tags: &Value) {
         let name = self.nodes[i].name.as_str();
         for node in (0..self.nodes.len()).filter(|node| self.nodes[*node].process.is_some()) {
             self.wait("the tags on every member", || async {
@@ -820,12 +849,18 @@ impl Cluster {
     pub async fn logged(&self, i: usize, text: &str) -> String {
         let what = format!("{text:?} in the log of {}", self.nodes[i].name);
         self.wait(&what, || async {
-            let log = std::fs::read(self.nodes[i].log()).map_err(|e| e.to_string())?;
-            let log = String::from_utf8_lossy(&log);
+            let log = self.nodes[i].log_text();
             let line = log.lines().find(|line| line.contains(text));
             line.map(str::to_owned).ok_or_else(|| "no such line".to_owned())
         })
         .await
+    }
+
+    /// Hides the lines so far from [`Self::logged`] and [`Node::log_text`], so that a test sees only its own.
+    pub fn forget_logs(&mut self) {
+        for node in &mut self.nodes {
+            node.forgotten_log = std::fs::metadata(node.log()).map_or(0, |it| it.len() as usize);
+        }
     }
 
     /// Report for a failed test: each node's processes and last log lines.

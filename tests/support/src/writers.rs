@@ -86,6 +86,15 @@ pub struct Writers {
     tasks: Vec<tokio::task::JoinHandle<()>>,
 }
 
+/// The newest acknowledged row, for a task that runs beside the writers.
+pub struct LastRow(Arc<Mutex<Journal>>);
+
+impl LastRow {
+    pub fn get(&self) -> Option<Accepted> {
+        self.0.lock().unwrap_or_else(|e| e.into_inner()).accepted.last().cloned()
+    }
+}
+
 /// The machine of a writer, unless it is that of the test, and its server.
 type Place = (Option<Arc<Machine>>, SocketAddr);
 
@@ -95,7 +104,7 @@ pub const TABLE: &str = "hathi_rows";
 const ANSWER_LIMIT: Duration = Duration::from_secs(5);
 
 /// The statement that creates [`TABLE`].
-pub(crate) fn table_definition() -> String {
+pub fn table_definition() -> String {
     format!(
         "CREATE TABLE IF NOT EXISTS {TABLE} (id bigint PRIMARY KEY, node int, \
          at timestamptz DEFAULT clock_timestamp())"
@@ -153,7 +162,11 @@ impl Writers {
 
     /// The newest acknowledged row.
     pub fn last(&self) -> Option<Accepted> {
-        self.journal.lock().unwrap_or_else(|e| e.into_inner()).accepted.last().cloned()
+        self.last_row().get()
+    }
+
+    pub fn last_row(&self) -> LastRow {
+        LastRow(self.journal.clone())
     }
 
     /// Reads the journal while it is being written. The writers wait meanwhile.

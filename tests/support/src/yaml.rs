@@ -22,13 +22,14 @@ pub struct Places<'a> {
     pub rest_port: u16,
 }
 
-/// The dynamic configuration of a new cluster. It has the shortest lease that Patroni allows, so that a test
-/// of a node's death is over in half a minute, and Patroni's defaults. The clusters from `hathi init` have hathi's.
+/// The dynamic configuration of a cluster with Patroni's defaults. It has the shortest lease that Patroni allows, so
+/// that a test of a node's death is over in half a minute.
 pub fn default_dcs() -> Value {
     json!({
         "ttl": 20, "loop_wait": 2, "retry_timeout": 3,
         "maximum_lag_on_failover": 1_048_576,
         "synchronous_mode": false, "synchronous_mode_strict": false, "check_timeline": false,
+        "fast_failover": "off",
         "postgresql": {
             "use_pg_rewind": true, "use_slots": true,
             "parameters": {"max_connections": 60, "max_worker_processes": 8}

@@ -1,7 +1,8 @@
 //! Nodes that run the files which the real `hathi init` writes: with its TLS, its quorum commit and its timing.
 //!
 //! A file differs from what `init` wrote in these points only: the memory and the WAL files are smaller, the
-//! superuser and the REST API have the passwords of the tests, and it has the changes that the test asks for.
+//! superuser and the REST API have the passwords of the tests, and it has the changes that the test asks for. Nodes
+//! without machines of their own share 127.0.0.1, so their members of the embedded store differ by their ports.
 
 use super::{Agent, Cluster, Node, write_private};
 use crate::network::{SUBNET, SUBNET_V6};
@@ -49,13 +50,29 @@ impl Cluster {
     /// Writes the file of one of the first nodes. `store` is the section that a file of the harness would have.
     pub(super) fn initialize(&self, i: usize, store: &Value) {
         let node = &self.nodes[i];
-        let others = self.nodes.iter().filter(|other| other.name != node.name);
-        let others: Vec<String> = others.map(|other| other.host.to_string()).collect();
-        let mut words = format!("--cluster {} --clients {SUBNET}", yaml::SCOPE);
+        let mut words = format!("--cluster {}", yaml::SCOPE);
+        let others: Vec<String> = if node.machine.is_some() {
+            words += &format!(" --clients {SUBNET}");
+            let others = self.nodes.iter().filter(|other| other.name != node.name);
+            others.map(|other| other.host.to_string()).collect()
+        } else {
+            words += &format!(" --postgres-port {} --api-port {}", node.pg_port, node.rest_port);
+            if let Some(address) = store["raft"]["self_addr"].as_str() {
+                words += &format!(" --raft-port {}", super::port(address));
+            }
+            // `init` needs an address for each node. These only give it their number.
+            (2..=self.nodes.len()).map(|last| format!("127.0.0.{last}")).collect()
+        };
         if let Some(address) = self.options.floating_address {
             words += &format!(",{SUBNET_V6} --floating-address {address}");
         }
         words += &format!(" --bin-dir {}", self.bin_dir());
+        if self.options.has_backups {
+            let repository = self.dir().join("repository");
+            std::fs::create_dir_all(&repository).expect("the repository");
+            osuser::give(&repository);
+            words += &format!(" --backup {}", repository.display());
+        }
         if !others.is_empty() {
             words += &format!(" --others {}", others.join(","));
         }
@@ -75,6 +92,8 @@ impl Cluster {
         if external.is_none() && store.get("raft").is_none() {
             yaml::merge(&mut whole, &json!({"raft": null}));
             yaml::merge(&mut whole, store);
+        } else if let Some(raft) = store.get("raft").filter(|_| node.machine.is_none()) {
+            whole["raft"]["partner_addrs"] = raft["partner_addrs"].clone();
         }
         yaml::merge(
             &mut whole,
@@ -178,8 +197,11 @@ impl Cluster {
         self.plain_environment(&mut command);
         osuser::as_server(&mut command);
         command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped());
-        let machine = node.machine.as_deref().expect("a cluster in a network");
-        let mut child = machine.spawn(&mut command).expect("hathi init starts");
+        let child = match &node.machine {
+            Some(machine) => machine.spawn(&mut command),
+            None => command.spawn(),
+        };
+        let mut child = child.expect("hathi init starts");
         // The first node reads nothing, and may have ended.
         let _ = writeln!(child.stdin.take().expect("a pipe"), "{input}");
         let output = child.wait_with_output().expect("hathi init ends");

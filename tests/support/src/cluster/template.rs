@@ -23,13 +23,12 @@ mv -T "$template.$$" "$template" 2>/dev/null || rm -rf "$template.$$"
 "#;
 
 impl Cluster {
-    /// Makes the bootstrap copy a template, if `HATHI_TEST_TEMPLATES` names their directory. The files of `hathi init`,
-    /// and those with a bootstrap of their own, keep the real program.
+    /// Makes the bootstrap copy a template, if `HATHI_TEST_TEMPLATES` names their directory. Files with a
+    /// bootstrap of their own keep the real program.
     pub(super) fn use_template(&self) {
         static IS_USED: AtomicBool = AtomicBool::new(false);
         let Ok(templates) = std::env::var("HATHI_TEST_TEMPLATES") else { return };
-        let is_plain = !self.options.is_from_init && self.options.local["bootstrap"].is_null();
-        if !is_plain
+        if !self.options.local["bootstrap"].is_null()
             || self.options.agent != super::Agent::Hathi
             || IS_USED.swap(true, Ordering::Relaxed)
         {
