@@ -53,7 +53,7 @@ macro_rules! steps {
 
                 #[test]
                 fn $name() {
-                    $crate::shared::run_alone(module_path!(), stringify!($name));
+                    $crate::shared::run_chosen(|it| (it.module, it.name) == (module_path!(), stringify!($name)));
                 }
             )+)+
         }
@@ -90,10 +90,13 @@ fn shuffled(seed: u64, is_chosen: impl Fn(&Step) -> bool) -> Vec<&'static Step> 
     steps
 }
 
-/// Runs one step on a new cluster, whose store `HATHI_STORE` may name.
-pub fn run_alone(module: &str, name: &str) {
-    let store = std::env::var("HATHI_STORE").unwrap_or_else(|_| "raft".to_owned());
-    run(&store, 0, &shuffled(0, |step| (step.module, step.name) == (module, name)));
+/// Runs the chosen steps on a new cluster, whose store `HATHI_STORE` may name.
+pub fn run_chosen(is_chosen: impl Fn(&Step) -> bool) {
+    let (store, seed) =
+        (std::env::var("HATHI_STORE").unwrap_or_else(|_| "raft".to_owned()), seed(1));
+    let steps = shuffled(seed, is_chosen);
+    assert!(!steps.is_empty(), "no step is chosen");
+    run(&store, seed, &steps);
 }
 
 /// Runs the steps that the cluster of this name gets. Its name ends with its number, which begins with 1.
@@ -138,7 +141,7 @@ fn run(store_name: &str, seed: u64, steps: &[&Step]) {
 /// Adds the time of a step with its audit to the file that `scripts/test` names.
 fn note_time(step: &Step, store: Store, began: Instant) {
     let line = format!("hathi-e2e\t{}\t{:.1}\n", step.test_name(), began.elapsed().as_secs_f64());
-    print!("{line}");
+    println!("{} has passed in {:.1?}", step.name, began.elapsed());
     if let Some(file) = std::env::var_os("HATHI_STEP_TIMES").filter(|_| store == Store::Raft) {
         let file = std::fs::File::options().create(true).append(true).open(file);
         file.and_then(|mut file| file.write_all(line.as_bytes())).expect("the file of the times");
@@ -162,12 +165,24 @@ mod quick {
 
 clusters! {
     ["full"], seed 1:
-    cluster_1 cluster_2 cluster_3 cluster_4 cluster_5 cluster_6 cluster_7 cluster_8 cluster_9 cluster_10
+    cluster_1 cluster_2 cluster_3 cluster_4 cluster_5 cluster_6 cluster_7 cluster_8
 }
 
 /// All steps again, in another order.
 mod long {
     clusters!(["quick", "full", "long"], seed 2: cluster_1 cluster_2 cluster_3 cluster_4 cluster_5 cluster_6);
+}
+
+mod alone {
+    /// Runs the steps that have one of the words of `HATHI_STEPS` in their name on one cluster.
+    #[test]
+    fn chosen_steps() {
+        let words =
+            std::env::var("HATHI_STEPS").expect("HATHI_STEPS has words, with spaces in between");
+        super::run_chosen(|step| {
+            words.split_whitespace().any(|word| step.test_name().contains(word))
+        });
+    }
 }
 
 mod on {
