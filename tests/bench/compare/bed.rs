@@ -239,17 +239,6 @@ fn options(scene: Scene, agent: Agent, program: &Path, network: &Arc<Network>) -
     let buffers = format!("{}MB", (scene.megabytes / 4).max(128));
     options.local = json!({"postgresql": {"parameters": {"shared_buffers": buffers}}});
     options.dcs = json!({"postgresql": {"parameters": {"max_wal_size": "2GB"}}});
-    if scene.megabytes + 8 * scene.databases > 1000 {
-        // All members share one disk, so a copy of gigabytes would make that of the primary seem to hang.
-        options.dcs["primary_disk_timeout"] = json!(120);
-    }
-    if scene.has_witness {
-        // `hathi init` does not know of the witness yet.
-        yaml::merge(
-            &mut options.dcs,
-            &json!({"synchronous_mode": "quorum", "fast_failover": "on"}),
-        );
-    }
     match (scene.front, agent) {
         (Some(Front::FloatingAddress), Agent::Hathi) => options.floating_address = Some(ADDRESS),
         (Some(Front::FloatingAddress), Agent::Patroni) => {

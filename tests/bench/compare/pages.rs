@@ -10,7 +10,30 @@ use std::path::Path;
 const PARTS: [(&str, &str); 2] = [("docs/speed.md", "table"), ("README.md", "headline")];
 const END: &str = "<!-- bench: end -->";
 
-/// The rows of the table besides the times without writes.
+/// The columns of the table of faults. They are apart because a sleeping application can wait long after commits are back.
+const COLUMNS: [(Time, Who, &str); 4] = [
+    (Time::WithoutWrites, Who::Hathi, "No writes: hathi"),
+    (Time::WithoutWrites, Who::Peer, "No writes: Patroni"),
+    (Time::OfApplication, Who::Hathi, "Application waits: hathi"),
+    (Time::OfApplication, Who::Peer, "Application waits: Patroni"),
+];
+
+/// What the figure of a fault is.
+#[derive(Clone, Copy, PartialEq)]
+enum Time {
+    /// The pause in the commits of direct clients.
+    WithoutWrites,
+    /// The wait of an application behind a front.
+    OfApplication,
+}
+
+impl Time {
+    fn of(row: &Row) -> Self {
+        if row.scene.front.is_some() { Self::OfApplication } else { Self::WithoutWrites }
+    }
+}
+
+/// The rows of the table of medians.
 const OTHERS: [(&str, &str); 7] = [
     ("500mb/return", "A former primary with 500 MB returns"),
     ("500mb/new-member", "A new member with 500 MB"),
@@ -79,30 +102,44 @@ fn is_single_failure(row: &Row) -> bool {
     })
 }
 
-/// Returns the row with the longest round. One that has failed counts as the longest, and a bare tool is no peer here.
-fn slowest<'a>(results: &Results, rows: &[&'a Row], who: Who) -> Option<&'a Row> {
+/// Returns those of the rows that have a cell in this column. A bare tool is no peer here.
+fn in_column<'a>(results: &Results, rows: &[&'a Row], time: Time, who: Who) -> Vec<&'a Row> {
     let counts = |row: &&Row| {
-        results.cell(row, who).is_some()
+        Time::of(row) == time
+            && results.cell(row, who).is_some()
             && (who == Who::Hathi || !matches!(row.peer, Peer::Bare(..)))
     };
-    let time = |row: &Row| results.figures(row, who).map_or(f64::INFINITY, |it| it.longest);
-    rows.iter().copied().filter(counts).max_by(|a, b| time(a).total_cmp(&time(b)))
+    rows.iter().copied().filter(counts).collect()
 }
 
-/// Shows the longest round of these rows; nothing if none has been measured.
-fn longest(results: &Results, rows: &[&Row], who: Who) -> String {
-    let row = slowest(results, rows, who);
-    row.map_or(String::new(), |row| shown(results, row, who, |it| it.longest))
+/// Shows the longest round of these rows in each column; nothing if none has been measured. A failure counts as the longest.
+fn longest(results: &Results, rows: &[&Row]) -> [String; 4] {
+    COLUMNS.map(|(time, who, _)| {
+        let seconds = |row: &Row| results.figures(row, who).map_or(f64::INFINITY, |it| it.longest);
+        let rows = in_column(results, rows, time, who).into_iter();
+        let slowest = rows.max_by(|a, b| seconds(a).total_cmp(&seconds(b)));
+        slowest.map_or(String::new(), |row| shown(results, row, who, |it| it.longest))
+    })
 }
 
 fn headline(results: &Results, rows: &[Row]) -> String {
-    let failures = Vec::from_iter(rows.iter().filter(|row| is_single_failure(row)));
-    let [own, peer] = [Who::Hathi, Who::Peer].map(|who| longest(results, &failures, who));
-    format!("**{own}** with hathi, and {peer} with Patroni")
+    let mut failures = Vec::from_iter(rows.iter().filter(|row| is_single_failure(row)));
+    let [own, peer, wait, _] = longest(results, &failures);
+    failures.retain(|row| fault_of(row) == Some(Fault::Death) && row.scene.round_trip_ms == 0);
+    let [own_death, peer_death, ..] = longest(results, &failures);
+    format!(
+        "**{own}** with hathi, and {peer} with Patroni.\n\
+         For the death of the primary's machine on a local network, it was {own_death} and {peer_death}.\n\
+         Applications with default settings waited up to {wait} with hathi"
+    )
 }
 
-/// Has one line for each fault, whatever the cluster and the client. Only distant members have lines of their own.
-fn table(results: &Results, rows: &[Row]) -> String {
+fn table_line(title: &str, cells: &[String]) -> String {
+    format!("| {title} | {} |\n", cells.join(" | "))
+}
+
+/// Has one line for each fault, whatever the cluster. Only distant members have lines of their own.
+fn faults(results: &Results, rows: &[Row]) -> String {
     let mut lines: Vec<(String, Vec<&Row>)> = Vec::new();
     for (row, fault) in rows.iter().filter_map(|row| Some((row, fault_of(row)?))) {
         let title = match row.scene.round_trip_ms {
@@ -115,33 +152,74 @@ fn table(results: &Results, rows: &[Row]) -> String {
         }
     }
     lines.sort_by_key(|(_, same)| !is_single_failure(same[0]));
-    let mut text = "\n| | hathi | Patroni |\n|---|---|---|\n".to_owned();
+    let mut text = table_line("Longest round", &COLUMNS.map(|(.., title)| title.to_owned()));
+    text += "|---|---|---|---|---|\n";
     for same_kind in lines.chunk_by(|a, b| is_single_failure(a.1[0]) == is_single_failure(b.1[0])) {
         let kind = if is_single_failure(same_kind[0].1[0]) {
-            "a single failure"
+            "A single failure"
         } else {
-            "a planned change, or two faults"
+            "A planned change, or two faults"
         };
-        text += &format!("| **Longest time without writes: {kind}** | | |\n");
+        text += &format!("| **{kind}** | | | | |\n");
         for (title, same) in same_kind {
-            let [own, peer] = [Who::Hathi, Who::Peer].map(|who| longest(results, same, who));
-            text += &format!("| {title} | {own} | {peer} |\n");
+            text += &table_line(title, &longest(results, same));
         }
     }
-    text += "| **Medians** | | |\n";
+    let all = Vec::from_iter(rows.iter().filter(|row| fault_of(row).is_some()));
+    let rounds = COLUMNS.map(|(time, who, _)| {
+        let rows = in_column(results, &all, time, who).into_iter();
+        Vec::from_iter(rows.filter_map(|row| Some(results.figures(row, who)?.rounds)))
+    });
+    let single = rounds.each_ref().map(|counts| {
+        format!("{} of {}", counts.iter().filter(|count| **count == 1).count(), counts.len())
+    });
+    let most = rounds.map(|counts| counts.into_iter().max().unwrap_or(0).to_string());
+    text += "| **Rounds** | | | | |\n";
+    text += &table_line("Measurements with only one round", &single);
+    text + &table_line("Most rounds of a measurement", &most)
+}
+
+fn medians(results: &Results, rows: &[Row]) -> String {
+    let mut text = "| Median | hathi | Patroni | Rounds |\n|---|---|---|---|\n".to_owned();
     for (name, title) in OTHERS {
         let row = rows.iter().find(|row| row.name == name).expect(name);
-        text += &format!(
-            "| {title} | {} | {} |\n",
-            median(results, row, Who::Hathi),
-            peer(results, row)
-        );
+        let figures = [Who::Hathi, Who::Peer].map(|who| results.figures(row, who));
+        let rounds = Vec::from_iter(figures.iter().flatten().map(|it| it.rounds.to_string()));
+        let cells = [median(results, row, Who::Hathi), peer(results, row), rounds.join(" and ")];
+        text += &table_line(title, &cells);
     }
+    text
+}
+
+/// Says what the tables rest on. A longest time hides a cluster that was not measured, so those are named.
+fn basis(results: &Results, rows: &[Row]) -> String {
+    let is_shown =
+        |row: &&Row| fault_of(row).is_some() || OTHERS.iter().any(|(name, _)| row.name == *name);
+    let cells = rows.iter().filter(is_shown).filter_map(|row| results.cell(row, Who::Hathi));
+    let builds =
+        BTreeSet::from_iter(cells.filter_map(|cell| Some(&results.runs.get(&cell.run)?.commit)));
+    let dirty = builds.iter().filter(|commit| commit.ends_with("-dirty")).count();
     let machines = results
         .runs
         .values()
-        .map(|run| format!("\nMeasured on {}, with {}.\n", run.machine, run.versions));
-    text + &String::from_iter(BTreeSet::from_iter(machines))
+        .map(|run| format!("Measured on {}, with {}.\n", run.machine, run.versions));
+    let mut text = String::from_iter(BTreeSet::from_iter(machines));
+    text += &format!(
+        "The figures come from {} of hathi's builds, {dirty} of them with uncommitted changes.\n",
+        builds.len()
+    );
+    let lacks = |row: &&Row| fault_of(row).is_some() && results.cell(row, Who::Hathi).is_none();
+    let mut lacking =
+        Vec::from_iter(rows.iter().filter(lacks).map(|row| format!("*{}*", row.scene.title)));
+    lacking.dedup();
+    if !lacking.is_empty() {
+        text += &format!("The first table lacks the times of: {}.\n", lacking.join(", "));
+    }
+    text
+}
+
+fn table(results: &Results, rows: &[Row]) -> String {
+    String::from_iter([faults, medians, basis].map(|part| format!("\n{}", part(results, rows))))
 }
 
 /// Returns the page with its part written again, or `None` if it has no such markers.
@@ -210,11 +288,11 @@ mod tests {
     fn only_the_text_between_the_markers_is_written() {
         let page = "before\n<!-- bench: table -->\nold\n<!-- bench: end -->\nafter\n";
         let new = rewritten(page, "table", &example(), &rows::all()).unwrap();
-        assert!(new.starts_with("before\n<!-- bench: table -->\n| | hathi |"), "{new}");
+        assert!(new.starts_with("before\n<!-- bench: table -->\n| Longest round |"), "{new}");
         assert!(new.ends_with("<!-- bench: end -->\nafter\n") && !new.contains("\nold\n"), "{new}");
         for line in [
-            "| The primary's machine dies | 4.4 s | over 60 s |",
-            "| PostgreSQL hangs | failed |  |",
+            "| The primary's machine dies | 4.4 s | over 60 s |  |  |",
+            "| PostgreSQL hangs | failed |  |  |  |",
         ] {
             assert!(new.contains(line), "{line}\n{new}");
         }
@@ -223,21 +301,59 @@ mod tests {
     }
 
     #[test]
+    fn the_wait_of_an_application_is_no_time_without_writes() {
+        let mut results = Results::default();
+        set(&mut results, "first", "failures/death", Who::Hathi, &[1., 1.5]);
+        set(&mut results, "first", "five/death", Who::Hathi, &[1.]);
+        set(&mut results, "first", "failures/death", Who::Peer, &[35.]);
+        set(&mut results, "first", "floating/death", Who::Hathi, &[2., 2., 2.]);
+        set(&mut results, "first", "floating/death", Who::Peer, &[GIVEN_UP]);
+        set(&mut results, "first", "500mb/upgrade", Who::Peer, &[3.]);
+        let text = faults(&results, &rows::all());
+        for line in [
+            "| The primary's machine dies | 1.5 s | 35.0 s | 2.0 s | over 60 s |",
+            "| A major upgrade |  |  |  |  |",
+            "| Measurements with only one round | 1 of 2 | 1 of 1 | 0 of 1 | 1 of 1 |",
+            "| Most rounds of a measurement | 2 | 1 | 3 | 1 |",
+        ] {
+            assert!(text.contains(line), "{line}\n{text}");
+        }
+    }
+
+    #[test]
+    fn the_page_counts_its_builds_and_names_the_clusters_that_it_lacks() {
+        let mut results = Results::default();
+        for (commit, name) in [("a", "five/death"), ("a-dirty", "nine/death"), ("b", "ctl/dsn")] {
+            set(&mut results, commit, name, Who::Hathi, &[1.]);
+            results.runs.get_mut(commit).unwrap().commit = commit.to_owned();
+        }
+        let text = basis(&results, &["five/death", "nine/death", "ctl/dsn"].map(row));
+        assert!(text.ends_with("2 of hathi's builds, 1 of them with uncommitted changes.\n"));
+        let text = basis(&results, &["five/death", "5gb/death", "5gb/upgrade"].map(row));
+        assert!(text.ends_with("lacks the times of: *Two members with 5 GB*.\n"), "{text}");
+    }
+
+    #[test]
     fn the_headline_is_the_longest_round_of_any_single_failure() {
         let mut results = Results::default();
+        set(&mut results, "first", "failures/death", Who::Hathi, &[1., 1., 2.]);
+        set(&mut results, "first", "failures/death", Who::Peer, &[30.]);
+        set(&mut results, "first", "pgbouncer/reboot", Who::Hathi, &[5.]);
         for (name, who, values, own, peer) in [
-            ("failures/death", Who::Hathi, &[1., 1., 2.][..], "2.0 s", ""),
-            ("failures/death", Who::Peer, &[30.], "2.0 s", "30.0 s"),
-            ("pgbouncer/reboot", Who::Hathi, &[3.], "3.0 s", "30.0 s"),
+            ("floating/death", Who::Hathi, &[3.][..], "2.0 s", "30.0 s"),
+            ("floating/death", Who::Peer, &[GIVEN_UP], "2.0 s", "30.0 s"),
             ("80ms/death", Who::Hathi, &[4.], "4.0 s", "30.0 s"),
-            ("floating/hang", Who::Peer, &[GIVEN_UP], "4.0 s", "over 60 s"),
+            ("failures/disk", Who::Peer, &[GIVEN_UP], "4.0 s", "over 60 s"),
             ("failures/second-death", Who::Hathi, &[9.], "4.0 s", "over 60 s"),
             ("failures/switchover", Who::Hathi, &[9.], "4.0 s", "over 60 s"),
             ("failures/disk", Who::Hathi, &[], "failed", "over 60 s"),
         ] {
             set(&mut results, "first", name, who, values);
-            let expected = format!("**{own}** with hathi, and {peer} with Patroni");
-            assert_eq!(headline(&results, &rows::all()), expected, "after {name}");
+            let text = headline(&results, &rows::all());
+            let first = format!("**{own}** with hathi, and {peer} with Patroni.");
+            for part in [first.as_str(), "it was 2.0 s and 30.0 s.", "waited up to 5.0 s"] {
+                assert!(text.contains(part), "after {name}: {part}\n{text}");
+            }
         }
     }
 
@@ -257,7 +373,9 @@ mod tests {
         for (file, name) in PARTS {
             let page = std::fs::read_to_string(checkout.join(file)).unwrap();
             match rewritten(&page, name, &results, &rows::all()) {
-                Some(new) => assert!(new == page, "{file} is stale: run `scripts/bench --pages`"),
+                Some(new) => {
+                    assert!(new == page, "run `scripts/bench --pages`; {file} should be:\n{new}")
+                }
                 None => assert!(results.runs.is_empty(), "{file} lacks the part `{name}`"),
             }
         }

@@ -320,10 +320,10 @@ fn changes(scene: Scene, factor: f64) -> [Row; 3] {
 fn catalogs() -> Vec<Row> {
     let title = "Two members with 10 databases and 10 timelines";
     let usual = Scene { databases: 10, timelines: 10, ..Scene::pair("ten", title, 12.) };
-    let title = "The same with 1,000 databases";
+    let title = "Two members with 1,000 databases";
     let databases =
         Scene { databases: 1000, timelines: 10, ..Scene::pair("databases", title, 200.) };
-    let title = "The same with 1,000 timelines";
+    let title = "Two members with 1,000 timelines";
     let timelines =
         Scene { databases: 10, timelines: 1000, ..Scene::pair("timelines", title, 14.) };
     let rows = |scene: Scene, factor| {
