@@ -8,7 +8,7 @@ fn main() {
     println!(
         "\n`cargo test` runs the unit tests of the crates in src, which need no server. For the rest:\n\n    \
          scripts/test           each feature once, on real PostgreSQL and each store\n    \
-         scripts/test --full    all stores, versions and faults, containers and packages\n\n\
+         scripts/test --full    all stores, versions and faults\n\n\
          Both install what they need. See CONTRIBUTING.md.\n"
     );
 }

@@ -1,4 +1,4 @@
-# The default tier for every change; the full tier every night, and by hand.
+# The default tier for every change; the full tier and the containers every night, and by hand.
 name: test
 
 on:
@@ -65,6 +65,10 @@ jobs:
 
       - name: scripts/test
         run: scripts/test ${FULL:+"$FULL"}
+
+      - name: scripts/test --containers
+        if: env.FULL != '' && !cancelled()
+        run: scripts/test --containers
 
       - name: Keep only the dependencies
         run: .github/keep-dependencies

@@ -7,7 +7,6 @@
 mod blackbox;
 mod ctl;
 mod interop;
-mod local_postgres;
 mod neighbours;
 mod network;
 mod rest;
@@ -25,6 +24,7 @@ mod quick {
     mod guard_memory;
     mod journal;
     mod layers;
+    mod local_postgres;
     mod program_exit;
     mod stored;
     mod validate_config;

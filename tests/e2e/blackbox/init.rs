@@ -139,59 +139,6 @@ fn assert_calm_log(agent: &Process) {
     assert_eq!(log.lines().filter(is_alarming).collect::<Vec<_>>(), [""; 0], "{log}");
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn three_commands_make_a_cluster() {
-    let machines = Machines::new();
-    let agents = machines.make_cluster("\n").await;
-    agents.iter().for_each(assert_calm_log);
-    let (api, postgres) = (machines.api_port, machines.postgres_port);
-    let run = |n, line: &str| machines.run(n, line, "");
-    // The authority that the first machine made is good for the certificate that the second one made.
-    let curl = format!("curl -sS --cacert hathi-orders.ca.crt https://127.0.0.2:{api}/patroni");
-    assert!(run(0, &curl).unwrap().contains("running"));
-    let psql = |mode: &str| {
-        let options =
-            format!("host=127.0.0.2 port={postgres} user=postgres sslrootcert=hathi-orders.ca.crt");
-        run(0, &format!("psql -w '{options} sslmode={mode}' -c ''")).unwrap_err()
-    };
-    assert!(psql("verify-full").contains("no password supplied"), "{}", psql("verify-full"));
-    assert!(psql("disable").contains("no encryption"), "{}", psql("disable"));
-    let haproxy = run(
-        0,
-        &format!("hathi route --config haproxy --cacert hathi-orders.ca.crt 127.0.0.2:{api}"),
-    );
-    let haproxy = haproxy.unwrap();
-    assert!(
-        haproxy.contains("verify required ca-file /") && !haproxy.contains("verify none"),
-        "{haproxy}"
-    );
-    let why = run(0, &format!("hathi route --config haproxy 127.0.0.2:{api}")).unwrap_err();
-    assert!(why.contains("--cacert"), "{why}");
-
-    let said = run(1, "hathi renew-certificate hathi-orders.yml --days 20 --hosts db.example.org")
-        .unwrap();
-    assert!(said.contains("reloading"), "{said}");
-    for server in [format!("{api}"), format!("{postgres} -starttls postgres")] {
-        let ask = format!(
-            "openssl s_client -CAfile hathi-orders.ca.crt -verify_return_error -verify_hostname db.example.org \
-             -connect 127.0.0.2:{server}"
-        );
-        wait::until("the new certificate is in use", || async { run(0, &ask) }).await.unwrap();
-    }
-    // On a busy machine a server may answer too late, and the command then says that it has skipped that check.
-    let read_all_certificates = || async {
-        let said = run(1, "sh -c 'hathi ctl -c hathi-orders.yml doctor --all; true'").unwrap();
-        let is_late =
-            |line: &str| line.starts_with("skipped: node-") && line.ends_with("timed out");
-        if said.lines().any(is_late) { Err(said) } else { Ok(said) }
-    };
-    let doctor = wait::until("each server answers doctor", read_all_certificates).await.unwrap();
-    assert!(doctor.contains("in 19 days") && doctor.contains("renew-certificate"), "{doctor}");
-    // The other nodes lack the new name.
-    assert!(doctor.contains("orders.yml --hosts 127.0.0.3,db.example.org"), "{doctor}");
-    assert!(run(1, "hathi renew-certificate hathi-orders.yml").unwrap().contains("db.example.org"));
-}
-
 const CTL: &str = "hathi ctl -c hathi-orders.yml";
 
 /// A cluster from `hathi init`, whose nodes come and go. Machine `n` has 127.0.0.`n + 1`.
@@ -457,4 +404,83 @@ fn a_person_is_asked_again() {
     let said = machines.run(0, &at_a_terminal, answers).unwrap();
     assert!(said.contains("cannot be used") && said.contains("is none of"), "{said}");
     assert!(machines.home(0).join("hathi-shop.yml").exists(), "{said}");
+}
+
+mod quick {
+    mod exclusive {
+        use super::super::*;
+
+        #[tokio::test(flavor = "multi_thread")]
+        async fn three_commands_make_a_cluster() {
+            let machines = Machines::new();
+            let agents = machines.make_cluster("\n").await;
+            agents.iter().for_each(assert_calm_log);
+            let (api, postgres) = (machines.api_port, machines.postgres_port);
+            let run = |n, line: &str| machines.run(n, line, "");
+            // The authority that the first machine made is good for the certificate that the second one made.
+            let curl =
+                format!("curl -sS --cacert hathi-orders.ca.crt https://127.0.0.2:{api}/patroni");
+            assert!(run(0, &curl).unwrap().contains("running"));
+            let psql = |mode: &str| {
+                let options = format!(
+                    "host=127.0.0.2 port={postgres} user=postgres sslrootcert=hathi-orders.ca.crt"
+                );
+                run(0, &format!("psql -w '{options} sslmode={mode}' -c ''")).unwrap_err()
+            };
+            assert!(
+                psql("verify-full").contains("no password supplied"),
+                "{}",
+                psql("verify-full")
+            );
+            assert!(psql("disable").contains("no encryption"), "{}", psql("disable"));
+            let haproxy = run(
+                0,
+                &format!(
+                    "hathi route --config haproxy --cacert hathi-orders.ca.crt 127.0.0.2:{api}"
+                ),
+            );
+            let haproxy = haproxy.unwrap();
+            assert!(
+                haproxy.contains("verify required ca-file /") && !haproxy.contains("verify none"),
+                "{haproxy}"
+            );
+            let why = run(0, &format!("hathi route --config haproxy 127.0.0.2:{api}")).unwrap_err();
+            assert!(why.contains("--cacert"), "{why}");
+
+            let said =
+                run(1, "hathi renew-certificate hathi-orders.yml --days 20 --hosts db.example.org")
+                    .unwrap();
+            assert!(said.contains("reloading"), "{said}");
+            for server in [format!("{api}"), format!("{postgres} -starttls postgres")] {
+                let ask = format!(
+                    "openssl s_client -CAfile hathi-orders.ca.crt -verify_return_error -verify_hostname db.example.org \
+             -connect 127.0.0.2:{server}"
+                );
+                wait::until("the new certificate is in use", || async { run(0, &ask) })
+                    .await
+                    .unwrap();
+            }
+            // On a busy machine a server may answer too late, and the command then says that it has skipped that check.
+            let read_all_certificates = || async {
+                let said =
+                    run(1, "sh -c 'hathi ctl -c hathi-orders.yml doctor --all; true'").unwrap();
+                let is_late =
+                    |line: &str| line.starts_with("skipped: node-") && line.ends_with("timed out");
+                if said.lines().any(is_late) { Err(said) } else { Ok(said) }
+            };
+            let doctor =
+                wait::until("each server answers doctor", read_all_certificates).await.unwrap();
+            assert!(
+                doctor.contains("in 19 days") && doctor.contains("renew-certificate"),
+                "{doctor}"
+            );
+            // The other nodes lack the new name.
+            assert!(doctor.contains("orders.yml --hosts 127.0.0.3,db.example.org"), "{doctor}");
+            assert!(
+                run(1, "hathi renew-certificate hathi-orders.yml")
+                    .unwrap()
+                    .contains("db.example.org")
+            );
+        }
+    }
 }

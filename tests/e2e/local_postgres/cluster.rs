@@ -409,9 +409,7 @@ async fn a_standby_on_the_timeline_of_its_source_stays_there() {
 
     // No receiver and no replication connection tell the timeline.
     let login = alpha.pg.settings().replication.clone();
-    alpha.change(|settings| {
-        settings.replication = crate::local_postgres::node::login("nobody", "dummy")
-    });
+    alpha.change(|settings| settings.replication = super::node::login("nobody", "dummy"));
     alpha.pg.start(StartMode::AsStandby(None), soon()).await.unwrap();
     assert_eq!(alpha.sql("SELECT timeline_id FROM pg_control_checkpoint()").await, "1");
     assert_eq!(alpha.pg.local_end(soon()).await.unwrap().timeline, Timeline(2));

@@ -23,14 +23,18 @@ macro_rules! on_each_release {
     };
 }
 
-on_each_release! {
-    proves_the_wait_on_13 = 13,
-    proves_the_wait_on_14 = 14,
-    proves_the_wait_on_15 = 15,
-    proves_the_wait_on_16 = 16,
-    proves_the_wait_on_17 = 17,
-    proves_the_wait_on_18 = 18,
-    proves_the_wait_on_19 = 19,
+mod full {
+    use super::*;
+
+    on_each_release! {
+        proves_the_wait_on_13 = 13,
+        proves_the_wait_on_14 = 14,
+        proves_the_wait_on_15 = 15,
+        proves_the_wait_on_16 = 16,
+        proves_the_wait_on_17 = 17,
+        proves_the_wait_on_18 = 18,
+        proves_the_wait_on_19 = 19,
+    }
 }
 
 /// Keeps the checkpointer from reading anything while this value lives. Its wait event stays that of an idle one.

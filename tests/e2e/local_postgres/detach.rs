@@ -16,14 +16,18 @@ macro_rules! on_each_release {
     };
 }
 
-on_each_release! {
-    detaches_on_13 = 13,
-    detaches_on_14 = 14,
-    detaches_on_15 = 15,
-    detaches_on_16 = 16,
-    detaches_on_17 = 17,
-    detaches_on_18 = 18,
-    detaches_on_19 = 19,
+mod full {
+    use super::*;
+
+    on_each_release! {
+        detaches_on_13 = 13,
+        detaches_on_14 = 14,
+        detaches_on_15 = 15,
+        detaches_on_16 = 16,
+        detaches_on_17 = 17,
+        detaches_on_18 = 18,
+        detaches_on_19 = 19,
+    }
 }
 
 const COMMIT: &str = "INSERT INTO t VALUES (1)";

@@ -24,14 +24,18 @@ macro_rules! on_each_release {
     };
 }
 
-on_each_release! {
-    postgresql_13 = 13,
-    postgresql_14 = 14,
-    postgresql_15 = 15,
-    postgresql_16 = 16,
-    postgresql_17 = 17,
-    postgresql_18 = 18,
-    postgresql_19 = 19,
+mod full {
+    use super::*;
+
+    on_each_release! {
+        postgresql_13 = 13,
+        postgresql_14 = 14,
+        postgresql_15 = 15,
+        postgresql_16 = 16,
+        postgresql_17 = 17,
+        postgresql_18 = 18,
+        postgresql_19 = 19,
+    }
 }
 
 /// Each release accepts its own parameters, its control file is read without `pg_controldata`, and it has the features

@@ -19,26 +19,40 @@ macro_rules! on_each_release {
     };
 }
 
-on_each_release! {
-    a_rewind_is_cut_short:
-    cut_short_on_13 = 13,
-    cut_short_on_14 = 14,
-    cut_short_on_15 = 15,
-    cut_short_on_16 = 16,
-    cut_short_on_17 = 17,
-    cut_short_on_18 = 18,
-    cut_short_on_19 = 19,
-}
+mod full {
+    use super::*;
 
-on_each_release! {
-    standbys_past_a_fork_are_rewound:
-    past_a_fork_on_13 = 13,
-    past_a_fork_on_14 = 14,
-    past_a_fork_on_15 = 15,
-    past_a_fork_on_16 = 16,
-    past_a_fork_on_17 = 17,
-    past_a_fork_on_18 = 18,
-    past_a_fork_on_19 = 19,
+    on_each_release! {
+        a_rewind_is_cut_short:
+        cut_short_on_13 = 13,
+        cut_short_on_14 = 14,
+        cut_short_on_15 = 15,
+        cut_short_on_16 = 16,
+        cut_short_on_17 = 17,
+        cut_short_on_18 = 18,
+        cut_short_on_19 = 19,
+    }
+
+    on_each_release! {
+        standbys_past_a_fork_are_rewound:
+        past_a_fork_on_13 = 13,
+        past_a_fork_on_14 = 14,
+        past_a_fork_on_15 = 15,
+        past_a_fork_on_16 = 16,
+        past_a_fork_on_17 = 17,
+        past_a_fork_on_18 = 18,
+        past_a_fork_on_19 = 19,
+    }
+
+    /// Before PostgreSQL 15, the agent itself fetches WAL for a server whose configuration is outside of its data directory.
+    #[tokio::test(flavor = "multi_thread")]
+    async fn archived_wal_is_fetched_through_a_shell_on_14() {
+        let (alpha, beta, command) = fork_with_archived_wal(14).await;
+        let file = alpha.pg.settings().config_file();
+        let line = format!("restore_command = '{command}'\n");
+        std::fs::write(&file, std::fs::read_to_string(&file).unwrap() + &line).unwrap();
+        alpha.pg.rewind(&beta.upstream()).await.unwrap();
+    }
 }
 
 /// The function with which pg_rewind fetches the files.
@@ -243,16 +257,6 @@ async fn standbys_past_a_fork_are_rewound(major: u32, programs: &Path) {
         node.sql("SELECT FROM shared, new_way").await;
         assert!(node.try_sql("TABLE old_way").await.is_err(), "the old way is gone");
     }
-}
-
-/// Before PostgreSQL 15, the agent itself fetches WAL for a server whose configuration is outside of its data directory.
-#[tokio::test(flavor = "multi_thread")]
-async fn archived_wal_is_fetched_through_a_shell_on_14() {
-    let (alpha, beta, command) = fork_with_archived_wal(14).await;
-    let file = alpha.pg.settings().config_file();
-    let line = format!("restore_command = '{command}'\n");
-    std::fs::write(&file, std::fs::read_to_string(&file).unwrap() + &line).unwrap();
-    alpha.pg.rewind(&beta.upstream()).await.unwrap();
 }
 
 /// The files of a primary have no recovery parameters.

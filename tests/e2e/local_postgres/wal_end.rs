@@ -21,14 +21,18 @@ macro_rules! on_each_release {
     };
 }
 
-on_each_release! {
-    read_on_13 = 13,
-    read_on_14 = 14,
-    read_on_15 = 15,
-    read_on_16 = 16,
-    read_on_17 = 17,
-    read_on_18 = 18,
-    read_on_19 = 19,
+mod full {
+    use super::*;
+
+    on_each_release! {
+        read_on_13 = 13,
+        read_on_14 = 14,
+        read_on_15 = 15,
+        read_on_16 = 16,
+        read_on_17 = 17,
+        read_on_18 = 18,
+        read_on_19 = 19,
+    }
 }
 
 const COMMIT: &str = "INSERT INTO t VALUES (1)";

@@ -431,11 +431,6 @@ async fn s3_with_debians_pgbackrest() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn s3_with_the_newest_pgbackrest() {
-    live_on_s3("pgbackrest", true).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn s3_with_debians_barman() {
     let machines = live_on_s3("barman", false).await;
     machines.run(4, "hathi ctl backup").await;
@@ -451,7 +446,16 @@ async fn s3_with_debians_barman() {
     assert!(machines.run(4, LIST).await.contains(&format!("has {segment}, which a verification")));
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn s3_with_the_newest_barman() {
-    live_on_s3("barman", true).await;
+mod long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn s3_with_the_newest_pgbackrest() {
+        live_on_s3("pgbackrest", true).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn s3_with_the_newest_barman() {
+        live_on_s3("barman", true).await;
+    }
 }

@@ -60,26 +60,6 @@ impl Client {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn sessions_outlast_a_replacement_and_a_stall() {
-    let machines = cluster_with_balancers().await;
-    let clients = Client::all(&machines).await;
-    join_all(clients.iter().map(|client| client.start(&machines))).await;
-    let ended = || join_all(clients.iter().map(|client| client.writes_on(&machines, "10.0.0.1")));
-    let before = ended().await;
-    machines.run(4, "runuser -u haproxy -- test -w /run/haproxy/admin.sock").await;
-    for event in [
-        "systemctl kill --kill-who=main -s USR2 hathi@main",
-        "kill -STOP $(cat /run/main.pid); sleep 3; kill -CONT $(cat /run/main.pid)",
-    ] {
-        machines.run(1, event).await;
-        machines.shows(1, "hathi ctl health", "db1 leads, 2 standbys stream").await;
-        let after = ended().await;
-        let logs = machines.run(1, "tail -n 30 /mnt/db1.log /mnt/db4.log").await;
-        assert_eq!(after, before, "{event}\n{logs}");
-    }
-}
-
 /// Without a remedy a client waits far longer for the dead machine than this test.
 #[tokio::test(flavor = "multi_thread")]
 async fn slow_peers_stay_and_a_dead_machine_is_left() {
@@ -106,4 +86,29 @@ async fn slow_peers_stay_and_a_dead_machine_is_left() {
     join_all(clients.iter().map(|client| client.writes_on(&machines, "10.0.0.1"))).await;
     machines.cut_power(1).await;
     join_all(clients.iter().map(|client| client.writes_on(&machines, "10.0.0.[23]"))).await;
+}
+
+mod exclusive {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn sessions_outlast_a_replacement_and_a_stall() {
+        let machines = cluster_with_balancers().await;
+        let clients = Client::all(&machines).await;
+        join_all(clients.iter().map(|client| client.start(&machines))).await;
+        let ended =
+            || join_all(clients.iter().map(|client| client.writes_on(&machines, "10.0.0.1")));
+        let before = ended().await;
+        machines.run(4, "runuser -u haproxy -- test -w /run/haproxy/admin.sock").await;
+        for event in [
+            "systemctl kill --kill-who=main -s USR2 hathi@main",
+            "kill -STOP $(cat /run/main.pid); sleep 3; kill -CONT $(cat /run/main.pid)",
+        ] {
+            machines.run(1, event).await;
+            machines.shows(1, "hathi ctl health", "db1 leads, 2 standbys stream").await;
+            let after = ended().await;
+            let logs = machines.run(1, "tail -n 30 /mnt/db1.log /mnt/db4.log").await;
+            assert_eq!(after, before, "{event}\n{logs}");
+        }
+    }
 }

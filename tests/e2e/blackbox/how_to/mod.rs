@@ -9,9 +9,15 @@ mod everyday;
 mod generated;
 mod machines;
 mod set_up;
-mod soak;
 mod table;
 mod waiting_clients;
+
+#[path = "."]
+mod long {
+    use super::*;
+
+    mod soak;
+}
 
 use super::book::{Block, Runbook};
 use hathi_test_support::EtcdVersion;
@@ -47,35 +53,6 @@ async fn start_etcd_on(machines: &mut Machines, n: usize) -> String {
         machines.shows(n, &format!("curl -sS http://{host}:2379/health"), "\"true\"").await;
     }
     hosts.map(|host| format!("{host}:2379")).join(",")
-}
-
-/// The pages that one test opens whole are not listed, because that test fails if it leaves a section out.
-#[test]
-fn each_command_has_a_test() {
-    let elsewhere = [
-        // tests/scripts/repository-smoke
-        "Debian and Ubuntu",
-        "Red Hat Enterprise Linux, AlmaLinux and Rocky Linux",
-        // tests/scripts/release-smoke, package-smoke and ansible-smoke, and docker/smoke
-        "Other systems",
-        "Create a cluster",
-        "Ansible",
-        "Containers",
-    ];
-    let tests = [
-        ("install.md", include_str!("set_up.rs").to_owned()),
-        ("clients.md", [include_str!("set_up.rs"), include_str!("balancer.rs")].concat()),
-        ("members.md", [include_str!("mod.rs"), include_str!("backups.rs")].concat()),
-        ("backups.md", [include_str!("backups.rs"), include_str!("table.rs")].concat()),
-        ("upgrades.md", include_str!("mod.rs").to_owned()),
-        ("citus.md", include_str!("citus.rs").to_owned()),
-    ];
-    for (page, source) in tests {
-        for heading in Runbook::open(page).into_headings() {
-            let is_run = source.contains(&format!("{heading:?}"));
-            assert!(is_run || elsewhere.contains(&heading.as_str()), "{page}: {heading}");
-        }
-    }
 }
 
 /// The new nodes join a cluster whose passwords no longer follow from its secret.

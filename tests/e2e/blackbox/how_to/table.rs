@@ -24,27 +24,6 @@ impl Machines {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_dropped_table_comes_back() {
-    let machines = Machines::with_one_node().await;
-    let in_shop = async |statement: &str| {
-        machines.run(1, &format!("su - postgres -c \"psql -XAtc '{statement}' shop\"")).await
-    };
-    machines.sql(1, "CREATE DATABASE shop").await;
-    in_shop("CREATE TABLE orders (n int PRIMARY KEY); INSERT INTO orders VALUES (1), (2)").await;
-    let moment = machines.moment(1).await;
-    in_shop("INSERT INTO orders VALUES (4); DROP TABLE orders").await;
-    machines.archive_row(1).await;
-
-    let mut page = Runbook::shared("backups.md");
-    let [dump, load] = steps(&mut page, "Get one table back");
-    let said = machines.type_block(1, &dump.with("2026-08-01T12:00:00+00:00", &moment)).await;
-    assert!(said.contains("The last commit that was replayed is of"), "{said}");
-    machines.run(1, IS_CLEAN).await;
-    machines.type_block(1, &load).await;
-    assert_eq!(in_shop("TABLE orders").await, "1\n2\n");
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn a_copy_is_harmless_and_bad_input_is_refused() {
     let machines = Machines::with_one_node().await;
     machines.sql(1, "CREATE SUBSCRIPTION feed CONNECTION 'port=1' PUBLICATION p WITH (connect = false); ALTER SUBSCRIPTION feed ENABLE").await;
@@ -171,4 +150,30 @@ async fn no_end_leaves_a_copy_behind() {
     machines.run(1, &format!("install -d -o postgres {left} {left}/data")).await;
     machines.run(1, "systemctl kill --kill-who=main -s USR2 hathi@main").await;
     machines.shows(1, IS_CLEAN, "").await;
+}
+
+mod quick {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_dropped_table_comes_back() {
+        let machines = Machines::with_one_node().await;
+        let in_shop = async |statement: &str| {
+            machines.run(1, &format!("su - postgres -c \"psql -XAtc '{statement}' shop\"")).await
+        };
+        machines.sql(1, "CREATE DATABASE shop").await;
+        in_shop("CREATE TABLE orders (n int PRIMARY KEY); INSERT INTO orders VALUES (1), (2)")
+            .await;
+        let moment = machines.moment(1).await;
+        in_shop("INSERT INTO orders VALUES (4); DROP TABLE orders").await;
+        machines.archive_row(1).await;
+
+        let mut page = Runbook::shared("backups.md");
+        let [dump, load] = steps(&mut page, "Get one table back");
+        let said = machines.type_block(1, &dump.with("2026-08-01T12:00:00+00:00", &moment)).await;
+        assert!(said.contains("The last commit that was replayed is of"), "{said}");
+        machines.run(1, IS_CLEAN).await;
+        machines.type_block(1, &load).await;
+        assert_eq!(in_shop("TABLE orders").await, "1\n2\n");
+    }
 }

@@ -75,58 +75,6 @@ async fn one_command_sets_up_and_extends_a_cluster() {
     assert!(!ctl("show-config").unwrap().contains("work_mem"));
 }
 
-#[test]
-fn a_refusal_and_a_dry_run_leave_the_machine_as_it_was() {
-    let machines = Machines::new();
-    let leaves_files = |options: &str| {
-        let (before, result) = (machines.checksums(0), machines.converge(0, options));
-        assert_eq!(before, machines.checksums(0), "{options}");
-        result
-    };
-    let refused = |options: &str, expected: &str| {
-        let why = leaves_files(options).expect_err(options);
-        assert!(why.contains(expected) && why.lines().count() == 1, "{options}: {why}");
-    };
-    let first = "--nodes 127.0.0.1,127.0.0.2,127.0.0.3 --clients 192.0.2.0/24 --fast-failover yes --floating-address none";
-    for is_changed in [true, false] {
-        machines.write_local_file("restapi: {authentication: {password: mine}}\n");
-        refused(first, "hathi-main.local.yml: restapi.authentication.password");
-        machines.write_local_file("raft: {partner_addrs: []}\n");
-        refused(first, "raft.partner_addrs belongs in");
-        machines.write_local_file("# Nothing yet.\n");
-        assert_eq!(leaves_files(&format!("{first} --dry-run")), Ok(is_changed));
-        assert_eq!(machines.converge(0, first), Ok(is_changed));
-    }
-    assert_eq!(leaves_files(first), Ok(false));
-    assert_eq!(leaves_files("--nodes 127.0.0.7 --dry-run"), Ok(true));
-    for (options, expected) in [
-        ("--name other", "dcs remove"),
-        ("--tls no", "turn-on-tls"),
-        ("--database 'a;b'", "cannot be used"),
-        ("--database postgres", "is reserved"),
-        ("--store etcd", "dcs move"),
-        ("--clients none", "edit-config"),
-        ("--fast-failover no", "edit-config"),
-        ("--bin-dir /usr/bin", "ctl upgrade"),
-        ("--backup /srv", "backup --repository"),
-        ("--from-backup /srv --purpose copy", "ctl restore"),
-        ("--cluster shop", "hathi-main.yml has these ports"),
-    ] {
-        refused(&format!("{options} --nodes 127.0.0.7"), expected);
-    }
-    let other = machines.run(0, "hathi init -y --secret-file -", &"x".repeat(32));
-    assert!(other.unwrap_err().contains("another secret"));
-    assert!(
-        machines
-            .run(0, "hathi init -y --postgres-port 5432", "")
-            .unwrap_err()
-            .contains("and not 5432")
-    );
-
-    machines.run(0, "hathi renew-certificate hathi-main.yml --days 20", "").unwrap();
-    assert_eq!([(); 2].map(|()| machines.converge(0, "")), [Ok(true), Ok(false)]);
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn an_application_gets_its_database_and_an_operator_types_no_password() {
     let machines = Machines::new();
@@ -189,28 +137,85 @@ async fn an_application_gets_its_database_and_an_operator_types_no_password() {
     assert!(!ctl(0, "psql -c '\\du'").unwrap().contains("other"));
 }
 
-#[test]
-fn the_clusters_of_a_machine_share_its_memory() {
-    let machines = Machines::new();
-    let buffers = |name: &str| {
-        let text = std::fs::read_to_string(machines.home(0).join(format!("hathi-{name}.yml")));
-        let file = hathi_config::parse_yaml("", &text.unwrap()).unwrap();
-        let value = file["postgresql"]["default_parameters"]["shared_buffers"].as_str().unwrap();
-        value.trim_end_matches("MB").parse::<u64>().unwrap()
-    };
-    assert_eq!(machines.converge(0, ""), Ok(true));
-    let alone = buffers("main");
-    let [a, b, c] = [(); 3].map(|()| hathi_test_support::ports::free_port());
-    let second = format!(
-        "hathi init -y --cluster shop --address 127.0.0.1 --postgres-port {a} --api-port {b} --raft-port {c}"
-    );
-    let said = machines.run(0, &second, "").unwrap();
-    assert!(
-        said.contains(&format!("one of 2 servers here: shared_buffers {}MB", alone / 2)),
-        "{said}"
-    );
-    assert_eq!([buffers("main"), buffers("shop")], [alone, alone / 2]);
-    machines.run(0, super::line_after(&said, "smaller share"), "").unwrap();
-    assert_eq!(buffers("main"), alone / 2);
-    assert_eq!(machines.converge(0, ""), Ok(false));
+mod quick {
+    use super::*;
+
+    #[test]
+    fn a_refusal_and_a_dry_run_leave_the_machine_as_it_was() {
+        let machines = Machines::new();
+        let leaves_files = |options: &str| {
+            let (before, result) = (machines.checksums(0), machines.converge(0, options));
+            assert_eq!(before, machines.checksums(0), "{options}");
+            result
+        };
+        let refused = |options: &str, expected: &str| {
+            let why = leaves_files(options).expect_err(options);
+            assert!(why.contains(expected) && why.lines().count() == 1, "{options}: {why}");
+        };
+        let first = "--nodes 127.0.0.1,127.0.0.2,127.0.0.3 --clients 192.0.2.0/24 --fast-failover yes --floating-address none";
+        for is_changed in [true, false] {
+            machines.write_local_file("restapi: {authentication: {password: mine}}\n");
+            refused(first, "hathi-main.local.yml: restapi.authentication.password");
+            machines.write_local_file("raft: {partner_addrs: []}\n");
+            refused(first, "raft.partner_addrs belongs in");
+            machines.write_local_file("# Nothing yet.\n");
+            assert_eq!(leaves_files(&format!("{first} --dry-run")), Ok(is_changed));
+            assert_eq!(machines.converge(0, first), Ok(is_changed));
+        }
+        assert_eq!(leaves_files(first), Ok(false));
+        assert_eq!(leaves_files("--nodes 127.0.0.7 --dry-run"), Ok(true));
+        for (options, expected) in [
+            ("--name other", "dcs remove"),
+            ("--tls no", "turn-on-tls"),
+            ("--database 'a;b'", "cannot be used"),
+            ("--database postgres", "is reserved"),
+            ("--store etcd", "dcs move"),
+            ("--clients none", "edit-config"),
+            ("--fast-failover no", "edit-config"),
+            ("--bin-dir /usr/bin", "ctl upgrade"),
+            ("--backup /srv", "backup --repository"),
+            ("--from-backup /srv --purpose copy", "ctl restore"),
+            ("--cluster shop", "hathi-main.yml has these ports"),
+        ] {
+            refused(&format!("{options} --nodes 127.0.0.7"), expected);
+        }
+        let other = machines.run(0, "hathi init -y --secret-file -", &"x".repeat(32));
+        assert!(other.unwrap_err().contains("another secret"));
+        assert!(
+            machines
+                .run(0, "hathi init -y --postgres-port 5432", "")
+                .unwrap_err()
+                .contains("and not 5432")
+        );
+
+        machines.run(0, "hathi renew-certificate hathi-main.yml --days 20", "").unwrap();
+        assert_eq!([(); 2].map(|()| machines.converge(0, "")), [Ok(true), Ok(false)]);
+    }
+
+    #[test]
+    fn the_clusters_of_a_machine_share_its_memory() {
+        let machines = Machines::new();
+        let buffers = |name: &str| {
+            let text = std::fs::read_to_string(machines.home(0).join(format!("hathi-{name}.yml")));
+            let file = hathi_config::parse_yaml("", &text.unwrap()).unwrap();
+            let value =
+                file["postgresql"]["default_parameters"]["shared_buffers"].as_str().unwrap();
+            value.trim_end_matches("MB").parse::<u64>().unwrap()
+        };
+        assert_eq!(machines.converge(0, ""), Ok(true));
+        let alone = buffers("main");
+        let [a, b, c] = [(); 3].map(|()| hathi_test_support::ports::free_port());
+        let second = format!(
+            "hathi init -y --cluster shop --address 127.0.0.1 --postgres-port {a} --api-port {b} --raft-port {c}"
+        );
+        let said = machines.run(0, &second, "").unwrap();
+        assert!(
+            said.contains(&format!("one of 2 servers here: shared_buffers {}MB", alone / 2)),
+            "{said}"
+        );
+        assert_eq!([buffers("main"), buffers("shop")], [alone, alone / 2]);
+        machines.run(0, super::line_after(&said, "smaller share"), "").unwrap();
+        assert_eq!(buffers("main"), alone / 2);
+        assert_eq!(machines.converge(0, ""), Ok(false));
+    }
 }

@@ -51,27 +51,6 @@ async fn error_of_silence(config: EtcdSection, within_ms: u64) -> String {
     error.to_string()
 }
 
-/// Three servers are known only to DNS. If one of them dies, the backend continues without a name server.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn three_servers_are_found_and_one_dies() {
-    install_tls();
-    let names = NameServer::start();
-    let mut etcd = Etcd::start(EtcdVersion::V35, 3).await;
-    lead(&names, "_etcd-client", &etcd.client_ports());
-    let (a, b) = (backend(by_srv(&names), "a", TIMING), backend(by_srv(&names), "b", TIMING));
-    a.acquire_leader(soon()).await.expect("a free lock");
-    b.load(Freshness::Latest, soon()).await.expect("a healthy store");
-    names.behaviour(DnsBehaviour::Silent);
-    for dies in 0..3 {
-        etcd.kill_member(dies);
-        a.renew_leader(soon()).await.expect("two of three");
-        let view = b.load(Freshness::Latest, soon()).await.expect("two of three");
-        assert_eq!(view.leader_name(), Some(&"a".into()));
-        etcd.start_all();
-        etcd.ready().await;
-    }
-}
-
 /// All servers that DNS had named are gone, and DNS names others. The same call finds them, also if the old
 /// servers hang instead of being gone.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -283,4 +262,29 @@ async fn the_lowest_priority_is_asked_first() {
     let (cacert, cert, key) = (path(&certs.ca), path(&certs.cert), path(&certs.key));
     let a = backend(EtcdSection { cacert, cert, key, ..by_srv(&names) }, "a", TIMING);
     a.acquire_leader(soon()).await.expect("both certificates");
+}
+
+mod quick {
+    use super::*;
+
+    /// Three servers are known only to DNS. If one of them dies, the backend continues without a name server.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn three_servers_are_found_and_one_dies() {
+        install_tls();
+        let names = NameServer::start();
+        let mut etcd = Etcd::start(EtcdVersion::V35, 3).await;
+        lead(&names, "_etcd-client", &etcd.client_ports());
+        let (a, b) = (backend(by_srv(&names), "a", TIMING), backend(by_srv(&names), "b", TIMING));
+        a.acquire_leader(soon()).await.expect("a free lock");
+        b.load(Freshness::Latest, soon()).await.expect("a healthy store");
+        names.behaviour(DnsBehaviour::Silent);
+        for dies in 0..3 {
+            etcd.kill_member(dies);
+            a.renew_leader(soon()).await.expect("two of three");
+            let view = b.load(Freshness::Latest, soon()).await.expect("two of three");
+            assert_eq!(view.leader_name(), Some(&"a".into()));
+            etcd.start_all();
+            etcd.ready().await;
+        }
+    }
 }

@@ -34,9 +34,13 @@ async fn kubernetes_with_config_maps() {
     assert_eq!(run_some(harness, healthy).await.impossible(), NEVER);
 }
 
-/// For the default tier, because each fault costs the start of a server.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn kubernetes_without_faults() {
-    let harness = on(RealKubernetes { servers: 1, endpoints: true });
-    assert_eq!(run_without_faults(harness).await.impossible(), NEVER);
+mod quick {
+    use super::*;
+
+    /// For the default tier, because each fault costs the start of a server.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn kubernetes_without_faults() {
+        let harness = on(RealKubernetes { servers: 1, endpoints: true });
+        assert_eq!(run_without_faults(harness).await.impossible(), NEVER);
+    }
 }

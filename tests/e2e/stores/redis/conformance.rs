@@ -4,7 +4,11 @@ use super::harness::RealRedis;
 use hathi_dcs::conformance::servers::judge;
 use hathi_dcs::conformance::table;
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn redis_with_one_server() {
-    table::check("redis", &judge(RealRedis).await);
+mod quick {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn redis_with_one_server() {
+        table::check("redis", &judge(RealRedis).await);
+    }
 }

@@ -14,8 +14,12 @@ async fn zookeeper_with_three_servers() {
     table::check("zookeeper", &judge(RealZooKeeper(3)).await);
 }
 
-/// For the default tier, because each fault costs the start of a server.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn zookeeper_without_faults() {
-    assert_eq!(run_without_faults(on(RealZooKeeper(1))).await.impossible(), [""; 0]);
+mod quick {
+    use super::*;
+
+    /// For the default tier, because each fault costs the start of a server.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn zookeeper_without_faults() {
+        assert_eq!(run_without_faults(on(RealZooKeeper(1))).await.impossible(), [""; 0]);
+    }
 }
