@@ -214,7 +214,7 @@ mod quick {
             "{said}"
         );
         assert_eq!([buffers("main"), buffers("shop")], [alone, alone / 2]);
-        machines.run(0, super::line_after(&said, "smaller share"), "").unwrap();
+        machines.run(0, super::super::line_after(&said, "smaller share"), "").unwrap();
         assert_eq!(buffers("main"), alone / 2);
         assert_eq!(machines.converge(0, ""), Ok(false));
     }
