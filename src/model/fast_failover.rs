@@ -31,10 +31,12 @@ pub fn is_distant(timeout_ms: u64, round_trip_ms: u64) -> bool {
     round_trip_ms.saturating_mul(5) / 2 > timeout_ms / ROUNDS
 }
 
-/// Returns the time without a commit after which the cluster acts, in milliseconds. `None`: it keeps Patroni's times.
+/// Returns the time without a commit after which the cluster acts, in milliseconds. `None`: it keeps Patroni's times,
+/// as it does while a member does not take part. The other obstacles do not count, because each election has some.
 pub fn stall_limit_ms(settings: &ClusterSettings, view: &ClusterView) -> Option<u64> {
     let applies = settings.fast_failover == FastFailoverMode::On
-        && settings.synchronous.mode != SynchronousMode::Off;
+        && settings.synchronous.mode != SynchronousMode::Off
+        && view.members.iter().all(|member| member.data.fast_failover.is_some());
     let round_trip_ms = longest_round_trip_ms(view, None);
     applies
         .then(|| STALL_ROUNDS * round_length_ms(settings.fast_failover_timeout_ms, round_trip_ms))

@@ -30,9 +30,10 @@ impl Check for OptOuts {
 
     fn schedule(&mut self, parts: &Parts, snapshot: &Snapshot) -> Schedule {
         let (pg, settings) = (&snapshot.postgres, &snapshot.settings);
-        // Heartbeats keep such an agent awake anyway, and a finding may disarm the cluster, so it does not wait for a
-        // cycle.
-        let polls = settings.fast_failover != FastFailoverMode::Off;
+        // Heartbeats keep an agent with standbys awake anyway, and a finding may disarm the cluster, so it does not wait
+        // for a cycle.
+        let polls = settings.fast_failover != FastFailoverMode::Off
+            && snapshot.last_view.as_ref().is_some_and(|view| view.members.len() > 1);
         if !pg.is_primary || !hathi_ha::is_synchronous_requested(settings) {
             self.0 = None;
             parts.postgres.monitor.record_opt_outs(None);

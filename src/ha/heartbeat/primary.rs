@@ -10,7 +10,7 @@ use crate::rules::sync::is_same_name;
 use crate::task::stop::{immediate_stop, stop_or_report};
 use futures::FutureExt;
 use futures::future::{Fuse, FusedFuture};
-use hathi_dcs::{DcsError, Deadline, MemberName, Millis, Role};
+use hathi_dcs::{ClusterView, DcsError, Deadline, MemberName, Millis, Role};
 use hathi_model::effects::StopRequest;
 use hathi_model::event::Event;
 use hathi_model::fast_failover::{STEP_DOWN_ROUNDS, check_watched};
@@ -103,6 +103,7 @@ pub async fn watch_standbys(
         let silence_ms = match settings.fast_failover {
             // The cycle that has read a pause ends this watch, but it may first wait long for the DCS. (INV-27)
             FastFailoverMode::On if ports.configuration.settings().pause => 0,
+            FastFailoverMode::On if does_store_need(&view, me) => 0,
             FastFailoverMode::On => (unheard_rounds + SILENT_ROUNDS) * round_ms,
             FastFailoverMode::Observe | FastFailoverMode::Off => 0,
         };
@@ -131,6 +132,14 @@ pub async fn watch_standbys(
     }
     isolation.rounds = 0;
     isolation.note_round(ports, false, false);
+}
+
+/// True if the embedded store has no majority without this member. A cut cannot give it a successor then, so it keeps its
+/// clients until its lease ends. A learner counts, because it may have become a voter.
+fn does_store_need(view: &ClusterView, me: &MemberName) -> bool {
+    view.store.as_ref().is_some_and(|store| {
+        store.servers.len() <= 2 && store.server(me.as_str()).is_some_and(|it| it.is_voter)
+    })
 }
 
 /// True once the server has to stop for want of a renewal. The lock outlives the lease, and the standbys need not wait
@@ -203,4 +212,29 @@ async fn step_down(ports: &Ports, heartbeats: &Heartbeats, events: &Events) {
     // If the stop fails, the guard is still armed.
     let _ = stop_or_report(ports, StopRequest { prepared: true, ..immediate_stop() }).await;
     events.post(Event::Lease);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use hathi_dcs::{StoreRecord, StoreServer};
+
+    /// A capital is a voter.
+    #[test]
+    fn only_a_store_of_two_needs_the_primary() {
+        for (servers, expected) in
+            [("AB", true), ("Ab", true), ("aB", false), ("ABW", false), ("ABc", false)]
+        {
+            let server = |it: char| StoreServer {
+                name: it.to_lowercase().collect(),
+                is_voter: it.is_uppercase(),
+                ..StoreServer::default()
+            };
+            let store =
+                StoreRecord { servers: servers.chars().map(server).collect(), removed: Vec::new() };
+            let view = ClusterView { store: Some(store), ..ClusterView::default() };
+            assert_eq!(does_store_need(&view, &"a".into()), expected, "{servers}");
+        }
+        assert!(!does_store_need(&ClusterView::default(), &"a".into()), "an external store");
+    }
 }

@@ -15,6 +15,9 @@ use hathi_model::task::{Task, TaskKind};
 fn with_fast_failover(script: &mut TestWorld) {
     script.settings.fast_failover = FastFailoverMode::On;
     script.settings.synchronous.mode = SynchronousMode::Quorum;
+    for member in &mut script.view.members {
+        member.data.fast_failover = Some(Default::default());
+    }
 }
 
 fn without_stream(replayed: u64) -> ServerStatus {
@@ -48,11 +51,12 @@ fn a_standby_that_answers_nothing_is_ended() {
 #[test]
 fn a_promotion_ends_after_three_seconds_without_progress() {
     type Change = fn(&mut TestWorld);
-    let rows: [(&str, Change, u64, bool); 7] = [
+    let rows: [(&str, Change, u64, bool); 8] = [
         ("too early", |_| (), 2_900, false),
         ("overdue", |_| (), 3_000, true),
         ("pre_promote runs", |it| it.pg.role = Role::Replica, 3_000, false),
         ("a longer timeout", |it| it.settings.fast_failover_timeout_ms = 2_000, 3_000, false),
+        ("a member runs Patroni", |it| it.view.members[1].data.fast_failover = None, 3_000, false),
         ("no other member", |it| it.probes.clear(), 3_000, false),
         (
             "the archive hangs",

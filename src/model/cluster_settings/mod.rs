@@ -161,8 +161,8 @@ settings! {
         primary_start_timeout: u32 = seconds {
             "primary_start_timeout" | "master_start_timeout" = 300 =>
                 "The time that a crashed primary has to restart before another member takes over; with 0 that happens \
-                 at once. A primary that hangs has at least `ttl`. Where fast failover is armed, its times apply \
-                 instead.";
+                 at once. A primary that hangs has at least `ttl`. Fast failover, while it is armed, does not wait \
+                 for this time.";
         }
         /// Seconds that a stop may take before it turns immediate; 0: no limit.
         primary_stop_timeout: u32 = seconds {

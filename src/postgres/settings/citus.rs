@@ -32,15 +32,18 @@ pub struct CitusSettings {
 impl CitusSettings {
     /// Returns the settings of this member; `None` if it belongs to no group.
     pub(crate) fn from_config(local: &Local, settings: &Settings) -> Option<Self> {
+        // Only then does a primary count as dead after so short a silence.
+        let is_fast =
+            settings.fast_failover == FastFailoverMode::On && settings.is_synchronous_mode_set;
         Some(Self {
             section: local.citus.clone()?,
             address: local.postgresql.connect_address.clone(),
             admits_by_certificate: (settings.postgresql.pg_hba_members.iter())
                 .any(|line| line.contains(CERTIFICATE_METHOD)),
-            tcp_timeout_ms: match settings.fast_failover {
-                // The operator has said that a primary which is silent for this long counts as dead.
-                FastFailoverMode::On => settings.fast_failover_timeout_ms,
-                FastFailoverMode::Off | FastFailoverMode::Observe => TCP_TIMEOUT_MS,
+            tcp_timeout_ms: if is_fast {
+                settings.fast_failover_timeout_ms
+            } else {
+                TCP_TIMEOUT_MS
             },
         })
     }
@@ -145,12 +148,13 @@ mod tests {
     #[test]
     fn only_fast_failover_makes_the_timeouts_short() {
         let dir = tempfile::tempdir().unwrap();
-        for (mode, timeouts) in [
-            ("off", "tcp_user_timeout=10000 keepalives_idle=5"),
-            ("observe", "tcp_user_timeout=10000 keepalives_idle=5"),
-            ("on", "tcp_user_timeout=1000 keepalives_idle=1"),
+        for (mode, synchronous, timeouts) in [
+            ("off", "quorum", "tcp_user_timeout=10000 keepalives_idle=5"),
+            ("observe", "quorum", "tcp_user_timeout=10000 keepalives_idle=5"),
+            ("on", "off", "tcp_user_timeout=10000 keepalives_idle=5"),
+            ("on", "quorum", "tcp_user_timeout=1000 keepalives_idle=1"),
         ] {
-            let dynamic = json!({"synchronous_mode": "quorum", "fast_failover": mode});
+            let dynamic = json!({"synchronous_mode": synchronous, "fast_failover": mode});
             let settings = member(dir.path(), &dynamic);
             let expected = format!("{timeouts} keepalives_interval=1 sslmode=require");
             assert_eq!(written(&settings), (Some(expected), false), "{mode}");
