@@ -6,7 +6,7 @@ use crate::random::Random;
 use crate::slots::{CONSUMERS_SLOT, LogicalSlots};
 use crate::world::{SECOND, World};
 use hathi_model::cluster_settings::ClusterSettings;
-use hathi_model::settings::{SynchronousMode, SynchronousSettings};
+use hathi_model::settings::{FastFailoverMode, SynchronousMode, SynchronousSettings};
 use serde_json::{Map, Value};
 
 /// The seeds from this one on have such clusters, so that all others keep their runs.
@@ -32,6 +32,7 @@ pub fn plan(world: &mut World, seed: u64) -> bool {
     world.base.synchronous =
         SynchronousSettings { mode: SynchronousMode::Quorum, node_count: 1, ..Default::default() };
     (world.base.automatic_node_count, world.base.check_timeline) = (Some(1), true);
+    (world.base.fast_failover, world.base.primary_race_backoff) = (FastFailoverMode::On, 0);
     world.watched.confirmed.checkpointer_delays = None;
     world.turn_slots_on(LogicalSlots::Copied);
     world.base.slots.clear();

@@ -27,6 +27,9 @@ pub struct SingleFaults {
 
 type Fault = fn(&mut World, usize, &mut Random);
 
+/// So many of the first [`FAULTS`] test the limit that applies without fast failover.
+const FAULTS_OF_LONG_LIMIT: usize = 2;
+
 /// Each gets the node of the primary.
 const FAULTS: [(&str, Fault); 7] = [
     ("the primary hangs", primary_hangs),
@@ -54,8 +57,12 @@ pub fn plan(world: &mut World, seed: u64) -> bool {
     world.watched.confirmed.checkpointer_delays = None;
     // Not every kind of store has the short leases.
     world.store.kind = Default::default();
-    world.base.fast_failover = FastFailoverMode::On;
-    let (name, fault) = FAULTS[number as usize % FAULTS.len()];
+    let kind = number as usize % FAULTS.len();
+    let (name, fault) = FAULTS[kind];
+    // stalled_commits.rs has the times of an armed cluster.
+    let needs_long_limit = kind < FAULTS_OF_LONG_LIMIT && world.is_synchronous();
+    world.base.fast_failover =
+        if needs_long_limit { FastFailoverMode::Observe } else { FastFailoverMode::On };
     world.at(random.between(80_000, 100_000) * MS, move |world| {
         let is_primary = |node: &usize| world.nodes[*node].server.writable();
         let Some(primary) = (0..world.members()).find(is_primary) else {
