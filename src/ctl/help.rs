@@ -10,7 +10,7 @@ const GROUPS: [(&str, &str); 6] = [
     ("Repair and maintain", "failover reinit pause resume reload flush accept-loss upgrade"),
     (
         "Change the cluster",
-        "dcs change-passwords rotate-secret demote-cluster promote-cluster remove",
+        "use-defaults dcs change-passwords rotate-secret demote-cluster promote-cluster remove",
     ),
     ("Scripts", "dsn query wait"),
 ];

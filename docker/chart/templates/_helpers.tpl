@@ -72,7 +72,7 @@ useEndpoints={{ .Values.useEndpoints }} userId={{ int .Values.userId | default "
 {{/* The settings that each release writes to the dynamic configuration, as JSON. The members cannot tell a lower number
 of replicas from a failure, and would stay strict. */}}
 {{- define "hathi.declared" -}}
-{{- $declared := ternary (dict "fast_failover" "off") dict (eq (int .Values.replicas) 1) }}
+{{- $declared := dict }}
 {{- if has (int .Values.replicas) (list 1 2) }}{{ $_ := set $declared "synchronous_mode_strict" false }}{{ end }}
 {{- mustMergeOverwrite $declared (include "hathi.withoutNulls" ((.Values.config).bootstrap).dcs | fromJson) | toJson }}
 {{- end }}

@@ -189,8 +189,7 @@ impl ClusterLayout {
             "scope: {SCOPE}\nname: {name}\n\nrestapi:\n  listen: 127.0.0.1:{rest}\n  \
              connect_address: 127.0.0.1:{rest}\n\n{store}\nbootstrap:\n  dcs:\n    ttl: 10\n    \
              loop_wait: 2\n    retry_timeout: 3\n    maximum_lag_on_failover: 1048576\n    \
-             # each commit waits for one standby, and a dead or hung primary is replaced before the ttl ends\n    \
-             synchronous_mode: quorum\n    fast_failover: 'on'\n    postgresql:\n      use_pg_rewind: true\n      \
+             postgresql:\n      use_pg_rewind: true\n      \
              use_slots: true\n  initdb:\n  - encoding: UTF8\n  - locale: C.UTF-8\n  \
              - data-checksums\n\npostgresql:\n  listen: 127.0.0.1:{pg}\n  \
              connect_address: 127.0.0.1:{pg}\n  data_dir: {data}\n  bin_dir: {bin}\n  \

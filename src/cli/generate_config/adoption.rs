@@ -351,8 +351,7 @@ impl Adoption {
         let server = &self.server;
         let remarks = &mut notes.remarks;
         remarks.push(
-            "this file adds no TLS, no passwords and no fast failover; `hathi init` takes the \
-             server over with all of them"
+            "this file adds no TLS and no passwords; `hathi init` takes the server over with both"
                 .to_owned(),
         );
         if server.config_file.starts_with("/etc/postgresql") {

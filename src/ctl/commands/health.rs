@@ -7,6 +7,7 @@ use crate::model::cluster_health::{
     working_leader,
 };
 use crate::model::dynamic_settings::is_paused;
+use crate::model::failover_time;
 use crate::model::groups::{Groups, label, line_about};
 use crate::outcome::{CtlError, Outcome};
 use crate::reports::cluster_report::{ClusterReport, Questions, UNKNOWN_STATE};
@@ -115,14 +116,22 @@ fn report(context: &Context<'_>, groups: &Groups, verdicts: Vec<Verdict>) -> (He
         let verification = hathi_model::backup::Backups::of(view).verification;
         let verified = verification.as_ref().and_then(super::backup::describe_verification);
         let notes = note.into_iter().chain(unknown.as_deref()).chain(verified.as_deref());
-        let notes = notes.chain(kept_data.iter().map(String::as_str));
+        // While a member is away, the operator needs to read about that.
+        let has_times = matches!(writes, Writes::Work(_))
+            && survival.is_some()
+            && vanished_names(view).is_empty();
+        let mut times = failover_time::lines(&groups.cluster_name, view);
+        times.retain(|_| has_times);
+        let write_stop = failover_time::document(&groups.cluster_name, view);
+        let notes = notes.chain(kept_data.iter().chain(&times).map(String::as_str));
         lines.extend(notes.map(|line| line_about(*group, line)));
         all_kept_data.extend(kept_data.iter().map(|line| line_about(*group, line)));
         paragraphs.push((Reverse((health, !matches!(writes, Writes::Work(_)))), lines));
         if groups.is_all {
-            documents.push(json!({"group": group, "health": health, "survival": survival}));
+            documents.push(json!({"group": group, "health": health, "survival": survival, "write_stop": write_stop}));
         } else if let Some(survival) = survival {
             console.set_json_field("survival", json!(survival));
+            console.set_json_field("write_stop", write_stop);
         }
         all_findings.extend(findings.iter().map(|line| line_about(*group, line)));
         worst = worst.max(health);

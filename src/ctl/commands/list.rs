@@ -2,6 +2,7 @@
 
 use crate::connection::{Cluster, ClusterChanges, Context};
 use crate::console::Console;
+use crate::model::failover_time;
 use crate::model::groups::{Groups, line_about};
 use crate::outcome::{CtlError, Outcome};
 use crate::output::Format;
@@ -75,8 +76,8 @@ impl Listing<'_> {
         let tables = clusters.iter().map(|groups| {
             let mut table = cluster_table::text(groups, self.layout, self.extended, self.site);
             for (group, view) in &groups.views {
-                let line = survival_line(view, self.layout);
-                table.extend(line.map(|line| format!("\n {}", line_about(*group, &line))));
+                let lines = survival_lines(&groups.cluster_name, view, self.layout);
+                table.extend(lines.iter().map(|line| format!("\n {}", line_about(*group, line))));
             }
             table
         });
@@ -93,10 +94,13 @@ impl Listing<'_> {
     }
 }
 
-/// Returns the last line of the footer. The output for programs, and that for a cluster in which only
+/// Returns the last lines of the footer. The output for programs, and that for a cluster in which only
 /// Patroni runs, remain patronictl's to the letter.
-fn survival_line(view: &ClusterView, layout: Layout) -> Option<String> {
-    (layout.is_pretty() && has_hathi(view)).then(|| SurvivalDocument::of(view).summary)
+fn survival_lines(cluster_name: &str, view: &ClusterView, layout: Layout) -> Vec<String> {
+    if !layout.is_pretty() || !has_hathi(view) {
+        return Vec::new();
+    }
+    [vec![SurvivalDocument::of(view).summary], failover_time::lines(cluster_name, view)].concat()
 }
 
 /// Returns a warning if members may be dead whose records do not show it.
@@ -177,7 +181,8 @@ async fn print_problems(context: &Context<'_>, groups: &Groups, layout: Layout) 
         .map(|(_, view)| ClusterReport::collect(&context.members, view, &view.members, questions));
     for ((group, view), report) in groups.views.iter().zip(join_all(requests).await) {
         let reported = reported_problem::describe(&report);
-        let survival = survival_line(view, layout).filter(|_| !reported.tells_risk);
+        let mut survival = survival_lines(&groups.cluster_name, view, layout);
+        survival.retain(|_| !reported.tells_risk);
         let doubt = doubt_line(view, &reported.silent);
         for line in survival.iter().chain(&doubt).chain(&reported.known) {
             context.console.print_line(format!(" {}", line_about(*group, line)));
@@ -273,12 +278,12 @@ mod tests {
     #[test]
     fn the_footer_tells_the_failures_that_are_survived() {
         let mut view = complete_cluster(&[]);
-        assert_eq!(survival_line(&view, Layout::Topology), None, "only Patroni runs");
+        assert_eq!(survival_lines("s", &view, Layout::Topology), [""; 0], "only Patroni runs");
         let agent = serde_json::json!({"volume": "v", "mount": "m"});
         view.members[1].data.agent = serde_json::from_value(agent).ok();
-        let line = survival_line(&view, Layout::Members(Format::Pretty)).unwrap();
+        let line = survival_lines("s", &view, Layout::Members(Format::Pretty)).remove(0);
         assert_eq!(line, "The cluster survives 2 failures (may lose commits, store not counted)");
-        assert_eq!(survival_line(&view, Layout::Members(Format::Tsv)), None);
+        assert_eq!(survival_lines("s", &view, Layout::Members(Format::Tsv)), [""; 0]);
         assert_eq!(doubt_line(&view, &[]), None);
         assert!(doubt_line(&view, &["p3".to_owned()]).unwrap().ends_with("no answer from p3"));
         view.members.truncate(2);

@@ -30,6 +30,7 @@ mod switchover;
 mod top;
 mod topology;
 mod upgrade;
+mod use_defaults;
 mod version;
 mod wait;
 mod with_backup;
@@ -65,6 +66,8 @@ pub enum CtlCommand {
     ShowConfig(show_config::ShowConfigArguments),
     /// Change the dynamic configuration
     EditConfig(edit_config::EditConfigArguments),
+    /// Give the cluster the defaults of a new one: synchronous commits and fast failover
+    UseDefaults(use_defaults::UseDefaultsArguments),
     /// Show the version of this program, or of the members
     Version(version::VersionArguments),
     /// Hand the leadership to another member
@@ -185,6 +188,7 @@ impl CtlCommand {
             Self::Events(arguments) => events::run(context, arguments).await,
             Self::ShowConfig(arguments) => show_config::run(context, arguments).await,
             Self::EditConfig(arguments) => edit_config::run(context, arguments).await,
+            Self::UseDefaults(arguments) => use_defaults::run(context, arguments).await,
             Self::Version(arguments) => version::run(context, arguments).await,
             Self::Switchover(arguments) => switchover::switchover(context, arguments).await,
             Self::Failover(arguments) => switchover::failover(context, arguments).await,

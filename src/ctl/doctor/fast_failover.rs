@@ -18,21 +18,21 @@ pub fn check_cluster(view: &ClusterView) -> Option<Finding> {
         return Some(Finding::good(Check::Replication, "cluster", format!("{setting}, and armed")));
     };
     let what = format!("{setting}, but not armed now: {why}");
-    Some(match advice(why.obstacle, &pause_advice(view)) {
+    // A single member has the setting for the time when it has a standby.
+    Some(match advice(why.obstacle, &pause_advice(view)).filter(|_| view.members.len() > 1) {
         Some(advice) => Finding::warning(Check::Replication, "cluster", what, advice),
         None => Finding::good(Check::Replication, "cluster", what),
     })
 }
 
-/// Returns what removes an obstacle. `None`: the obstacle passes by itself.
-fn advice(obstacle: Obstacle, on_pause: &str) -> Option<&str> {
+/// Returns what removes an obstacle. `None`: the obstacle passes by itself, or the operator has chosen it.
+pub fn advice(obstacle: Obstacle, on_pause: &str) -> Option<&str> {
     match obstacle {
-        Obstacle::RecentFailover | Obstacle::Switchover => None,
+        Obstacle::RecentFailover
+        | Obstacle::Switchover
+        | Obstacle::StandbyCluster
+        | Obstacle::Asynchronous => None,
         Obstacle::Pause => Some(on_pause),
-        Obstacle::StandbyCluster => Some("set fast_failover to off until the cluster is promoted"),
-        Obstacle::Asynchronous => {
-            Some("set synchronous_mode to quorum, which makes each commit wait for a standby")
-        }
         Obstacle::SynchronousCommit => Some(
             "set synchronous_commit to on, also wherever the problem asynchronous_commit names it",
         ),
@@ -73,7 +73,9 @@ mod tests {
                 vec![("failover", Some(json!({"member": "p2"})))],
                 (Good, "not armed now: an operator"),
             ),
-            (vec![reports("asynchronous")], (Warning, "is off; set synchronous_mode to quorum")),
+            (vec![reports("asynchronous")], (Good, "synchronous_mode is off")),
+            (vec![reports("standby_cluster")], (Good, "a standby cluster")),
+            (vec![("members/p2", None), ("members/p3", None)], (Good, "too few")),
             (vec![("members/p3", Some(json!({})))], (Warning, "p3 does not take part")),
             (vec![("sync", None)], (Warning, "bring standbys back")),
         ] {

@@ -18,7 +18,7 @@ mod clock;
 mod dcs;
 mod disk;
 mod failover_slots;
-mod fast_failover;
+pub mod fast_failover;
 mod fencing;
 mod finding;
 mod floating_address;

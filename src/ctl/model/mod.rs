@@ -5,6 +5,7 @@ pub mod consumers;
 pub mod copy_progress;
 pub mod drivers;
 pub mod dynamic_settings;
+pub mod failover_time;
 pub mod groups;
 pub mod protection;
 pub mod restored_version;

@@ -1,5 +1,6 @@
 //! A cluster as one JSON object: `-f json-full`, and the field `cluster` of `--json`.
 
+use crate::model::failover_time;
 use crate::model::groups::Groups;
 use hathi_dcs::ClusterView;
 use hathi_model::cluster_settings::ClusterSettings;
@@ -7,7 +8,7 @@ use hathi_rest::cluster::{ClusterDocument, members_without_record};
 use serde_json::{Map, Value, json};
 
 /// Describes the cluster as `GET /cluster` does, with the same names. `pause`, `scheduled_switchover` and
-/// `database_system_identifier` are always there, and `dcs_last_seen` tells when the DCS was read.
+/// `database_system_identifier` are always there, and `dcs_last_seen` tells when the DCS was read. `write_stop` is added.
 fn cluster_document(name: &str, view: &ClusterView) -> Map<String, Value> {
     let Value::Object(mut document) = json!(api_document(name, view)) else { return Map::new() };
     document.entry("pause").or_insert(false.into());
@@ -15,6 +16,7 @@ fn cluster_document(name: &str, view: &ClusterView) -> Map<String, Value> {
     let id = view.initialize.as_deref().filter(|id| !id.is_empty());
     document.insert("database_system_identifier".to_owned(), id.into());
     document.insert("dcs_last_seen".to_owned(), chrono::Utc::now().timestamp().into());
+    document.insert("write_stop".to_owned(), failover_time::document(name, view).into());
     document
 }
 

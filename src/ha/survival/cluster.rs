@@ -411,7 +411,7 @@ pub fn nodes(view: &ClusterView) -> BTreeSet<MemberName> {
 }
 
 /// Returns the settings of a member that has applied `/config`, as far as the rules of an election read them.
-fn stored_settings(view: &ClusterView) -> HaSettings {
+pub fn stored_settings(view: &ClusterView) -> HaSettings {
     let mut settings = HaSettings::new(MemberName::from(""), String::new());
     settings.cluster = ClusterSettings::clone(&ClusterSettings::stored(view));
     settings.standby_cluster =

@@ -13,9 +13,11 @@ mod election;
 mod outcome;
 #[cfg(test)]
 mod tests;
+mod write_stop;
 
 pub use advice::state_loss;
 pub use outcome::{Cause, Forecast, Limit, Survival};
+pub use write_stop::{WriteStop, write_stop};
 
 use crate::rules::election_refusal::Subject;
 use cluster::{Cluster, nodes, store_voters};

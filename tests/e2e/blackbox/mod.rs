@@ -32,6 +32,7 @@ mod faults;
 mod following;
 mod gate;
 mod guard;
+mod hathis_defaults;
 mod how_to;
 mod init;
 mod monitoring;

@@ -130,6 +130,8 @@ pub const INTENDED: &[(&str, Difference)] = {
         ("outdated-record", Line(" does not answer; its record may be out of date: ")),
         ("history-reason", Omitted(" (no recovery target specified)")),
         ("survival-line", Line(" The cluster ")),
+        ("survival-line", Line(" A dead primary stops writes ")),
+        ("survival-line", Line(" To shorten that, run ")),
     ]
 };
 
