@@ -103,101 +103,6 @@ fn judged(script: &str) -> [(Purpose, bool, Result<(), String>); 2] {
     })
 }
 
-#[test]
-fn what_openssl_accepts_is_accepted() {
-    for (what, script) in [
-        ("its own authority", "own a /CN=demo; cp a.crt shown.pem; cp a.crt ca.pem"),
-        (
-            "the same, of RSA and signed with SHA-1",
-            "openssl genrsa -out a.key 2048; own a /CN=demo -sha1; cp a.crt shown.pem; cp a.crt ca.pem",
-        ),
-        (
-            "the same with CA:FALSE",
-            "own a /CN=demo -addext basicConstraints=critical,CA:FALSE; cp a.crt shown.pem; cp a.crt ca.pem",
-        ),
-        (
-            "the same of version 1",
-            "ask a /CN=demo; openssl x509 -req -days 9 -in a.csr -signkey a.key -out a.crt; \
-             cp a.crt shown.pem; cp a.crt ca.pem",
-        ),
-        (
-            "PostgreSQL's manual: version 1, signed by an authority",
-            "own ca /CN=root; ask a /CN=db; sign1 a ca; cp a.crt shown.pem; cp ca.crt ca.pem",
-        ),
-        (
-            "version 1 below another authority, which comes with it, and the root too, in the wrong order",
-            "own ca /CN=root; ask m /CN=middle; sign m ca 'AUTHORITY'; ask a /CN=db; sign1 a m; \
-             cat a.crt ca.crt m.crt > shown.pem; cp ca.crt ca.pem",
-        ),
-        (
-            "an authority as a certificate, signed by another one",
-            "own ca /CN=root; ask a /CN=db; sign a ca 'AUTHORITY'; cp a.crt shown.pem; cp ca.crt ca.pem",
-        ),
-        (
-            "several authorities, two of one name",
-            "own x /CN=root; own ca /CN=root; own y /CN=other; ask a /CN=db; \
-             sign a ca 'authorityKeyIdentifier=keyid\n'; cp a.crt shown.pem; cat x.crt y.crt ca.crt > ca.pem",
-        ),
-        (
-            "no words about usage, a long key, SHA-512",
-            "openssl genrsa -out ca.key 4096; own ca /CN=root -sha512; ask a /CN=db; sign a ca '' -sha512; \
-             cp a.crt shown.pem; cp ca.crt ca.pem",
-        ),
-        (
-            "P-384 and Ed25519",
-            "curve=secp384r1; own ca /CN=root -sha384; openssl genpkey -algorithm ed25519 -out a.key; \
-             ask a /CN=db; sign1 a ca; cp a.crt shown.pem; cp ca.crt ca.pem",
-        ),
-        (
-            "signed with RSA-PSS",
-            "openssl genrsa -out ca.key 2048; own ca /CN=root; ask a /CN=db; \
-             sign a ca '' -sigopt rsa_padding_mode:pss -sigopt rsa_pss_saltlen:digest; \
-             cp a.crt shown.pem; cp ca.crt ca.pem",
-        ),
-        (
-            "P-521 with OpenSSL's usual hash, of version 1",
-            "curve=secp521r1; own ca /CN=root; ask a /CN=db; sign1 a ca; cp a.crt shown.pem; cp ca.crt ca.pem",
-        ),
-        (
-            "P-521 with SHA-384 and SHA-512, below another authority",
-            "curve=secp521r1; own ca /CN=root; ask m /CN=middle; sign m ca 'AUTHORITY' -sha384; ask a /CN=db; \
-             sign a m '' -sha512; cat a.crt m.crt > shown.pem; cp ca.crt ca.pem",
-        ),
-        (
-            "P-256 and P-384 with SHA-512",
-            "own ca /CN=root; curve=secp384r1; ask m /CN=middle; sign m ca 'AUTHORITY' -sha512; ask a /CN=db; \
-             sign a m '' -sha512; cat a.crt m.crt > shown.pem; cp ca.crt ca.pem",
-        ),
-        (
-            // Four primes, because two of this length take a minute to find.
-            "an authority with an RSA key of 8192 bits",
-            "openssl genrsa -primes 4 -out ca.key 8192; own ca /CN=root; ask a /CN=db; sign a ca ''; \
-             cp a.crt shown.pem; cp ca.crt ca.pem",
-        ),
-        (
-            "an authority that was renewed with the same key, and the expired certificate before it",
-            "old old /CN=root; cp old.key ca.key; own ca /CN=root; ask a /CN=db; sign a ca ''; cp a.crt shown.pem; \
-             cat old.crt ca.crt > ca.pem",
-        ),
-        (
-            "the issuer's name in other letters and as another kind of text",
-            "printf '[req]\ndistinguished_name=d\nstring_mask=pkix\n[d]\n' > pkix; \
-             own ca '/O=My  Org/CN=Root' -config pkix -addext basicConstraints=CA:TRUE; ask a /CN=db; sign1 a ca; \
-             own ca '/O=my org/CN=root'; cp a.crt shown.pem; cp ca.crt ca.pem",
-        ),
-        (
-            "notes of OpenSSL's and text around it",
-            "own a /CN=demo; openssl x509 -in a.crt -text -trustout -addtrust clientAuth -addtrust serverAuth \
-             -out shown.pem; sed 's/ CERT/ X509 CERT/' a.crt > ca.pem",
-        ),
-    ] {
-        for (purpose, theirs, ours) in judged(script) {
-            assert!(theirs, "{what}, {purpose:?}: OpenSSL does not accept it");
-            assert_eq!(ours, Ok(()), "{what}, {purpose:?}");
-        }
-    }
-}
-
 /// Each refusal has its reason.
 #[test]
 fn what_is_wrong_is_refused() {
@@ -384,5 +289,104 @@ fn a_revoked_certificate_is_refused() {
         let verdict = verdict.and_then(|_| handshake(&client, "db", &server)[0].clone());
         let why = verdict.err().unwrap_or_default();
         assert!(why.contains(says) && why.is_empty() == says.is_empty(), "{list:?}: {why}");
+    }
+}
+
+mod full {
+    use super::*;
+
+    #[test]
+    fn what_openssl_accepts_is_accepted() {
+        for (what, script) in [
+            ("its own authority", "own a /CN=demo; cp a.crt shown.pem; cp a.crt ca.pem"),
+            (
+                "the same, of RSA and signed with SHA-1",
+                "openssl genrsa -out a.key 2048; own a /CN=demo -sha1; cp a.crt shown.pem; cp a.crt ca.pem",
+            ),
+            (
+                "the same with CA:FALSE",
+                "own a /CN=demo -addext basicConstraints=critical,CA:FALSE; cp a.crt shown.pem; cp a.crt ca.pem",
+            ),
+            (
+                "the same of version 1",
+                "ask a /CN=demo; openssl x509 -req -days 9 -in a.csr -signkey a.key -out a.crt; \
+             cp a.crt shown.pem; cp a.crt ca.pem",
+            ),
+            (
+                "PostgreSQL's manual: version 1, signed by an authority",
+                "own ca /CN=root; ask a /CN=db; sign1 a ca; cp a.crt shown.pem; cp ca.crt ca.pem",
+            ),
+            (
+                "version 1 below another authority, which comes with it, and the root too, in the wrong order",
+                "own ca /CN=root; ask m /CN=middle; sign m ca 'AUTHORITY'; ask a /CN=db; sign1 a m; \
+             cat a.crt ca.crt m.crt > shown.pem; cp ca.crt ca.pem",
+            ),
+            (
+                "an authority as a certificate, signed by another one",
+                "own ca /CN=root; ask a /CN=db; sign a ca 'AUTHORITY'; cp a.crt shown.pem; cp ca.crt ca.pem",
+            ),
+            (
+                "several authorities, two of one name",
+                "own x /CN=root; own ca /CN=root; own y /CN=other; ask a /CN=db; \
+             sign a ca 'authorityKeyIdentifier=keyid\n'; cp a.crt shown.pem; cat x.crt y.crt ca.crt > ca.pem",
+            ),
+            (
+                "no words about usage, a long key, SHA-512",
+                "openssl genrsa -out ca.key 4096; own ca /CN=root -sha512; ask a /CN=db; sign a ca '' -sha512; \
+             cp a.crt shown.pem; cp ca.crt ca.pem",
+            ),
+            (
+                "P-384 and Ed25519",
+                "curve=secp384r1; own ca /CN=root -sha384; openssl genpkey -algorithm ed25519 -out a.key; \
+             ask a /CN=db; sign1 a ca; cp a.crt shown.pem; cp ca.crt ca.pem",
+            ),
+            (
+                "signed with RSA-PSS",
+                "openssl genrsa -out ca.key 2048; own ca /CN=root; ask a /CN=db; \
+             sign a ca '' -sigopt rsa_padding_mode:pss -sigopt rsa_pss_saltlen:digest; \
+             cp a.crt shown.pem; cp ca.crt ca.pem",
+            ),
+            (
+                "P-521 with OpenSSL's usual hash, of version 1",
+                "curve=secp521r1; own ca /CN=root; ask a /CN=db; sign1 a ca; cp a.crt shown.pem; cp ca.crt ca.pem",
+            ),
+            (
+                "P-521 with SHA-384 and SHA-512, below another authority",
+                "curve=secp521r1; own ca /CN=root; ask m /CN=middle; sign m ca 'AUTHORITY' -sha384; ask a /CN=db; \
+             sign a m '' -sha512; cat a.crt m.crt > shown.pem; cp ca.crt ca.pem",
+            ),
+            (
+                "P-256 and P-384 with SHA-512",
+                "own ca /CN=root; curve=secp384r1; ask m /CN=middle; sign m ca 'AUTHORITY' -sha512; ask a /CN=db; \
+             sign a m '' -sha512; cat a.crt m.crt > shown.pem; cp ca.crt ca.pem",
+            ),
+            (
+                // Four primes, because two of this length take a minute to find.
+                "an authority with an RSA key of 8192 bits",
+                "openssl genrsa -primes 4 -out ca.key 8192; own ca /CN=root; ask a /CN=db; sign a ca ''; \
+             cp a.crt shown.pem; cp ca.crt ca.pem",
+            ),
+            (
+                "an authority that was renewed with the same key, and the expired certificate before it",
+                "old old /CN=root; cp old.key ca.key; own ca /CN=root; ask a /CN=db; sign a ca ''; cp a.crt shown.pem; \
+             cat old.crt ca.crt > ca.pem",
+            ),
+            (
+                "the issuer's name in other letters and as another kind of text",
+                "printf '[req]\ndistinguished_name=d\nstring_mask=pkix\n[d]\n' > pkix; \
+             own ca '/O=My  Org/CN=Root' -config pkix -addext basicConstraints=CA:TRUE; ask a /CN=db; sign1 a ca; \
+             own ca '/O=my org/CN=root'; cp a.crt shown.pem; cp ca.crt ca.pem",
+            ),
+            (
+                "notes of OpenSSL's and text around it",
+                "own a /CN=demo; openssl x509 -in a.crt -text -trustout -addtrust clientAuth -addtrust serverAuth \
+             -out shown.pem; sed 's/ CERT/ X509 CERT/' a.crt > ca.pem",
+            ),
+        ] {
+            for (purpose, theirs, ours) in judged(script) {
+                assert!(theirs, "{what}, {purpose:?}: OpenSSL does not accept it");
+                assert_eq!(ours, Ok(()), "{what}, {purpose:?}");
+            }
+        }
     }
 }

@@ -6,7 +6,7 @@
 //! SIM_SEED=4711                                replays one seed and prints its trace
 //! SIM_SEED=4711 SIM_KEEP=3,17                  the same with only these of its planned faults
 //! SIM_SEED=4711 SIM_REQUESTS=1                 the same with each request to the DCS
-//! SIM_SEEDS=20000                              number of seeds (default 2,000; scripts/test: 100, --full: 10,000),
+//! SIM_SEEDS=20000                              number of seeds (default 2,000; scripts/test: 100, --long: 100,000),
 //!                                              SIM_FROM=n from n on
 //! SIM_SEQUENCE=7                               only this sequence of upgrades and restores
 //! SIM_THREADS=2                                number of threads
@@ -156,20 +156,6 @@ fn replay_one(seed: u64) {
     assert_eq!(run.failed, None, "seed {seed}");
 }
 
-/// Proves INV-32: every cycle of a run, whatever goes wrong in it, replays from its recording to the
-/// identical line, reasons, task, effects and loop state.
-#[test]
-fn every_cycle_replays() {
-    let mut replayed = 0;
-    for seed in (1..=8).map(|seed| seed * 60) {
-        let run = run_seed(seed, false);
-        assert_eq!(run.failed, None, "seed {seed}");
-        replayed += run.counted["turns recorded and run again"];
-    }
-    println!("{replayed} turns replayed");
-    assert!(replayed > 2_000, "{replayed} turns were recorded");
-}
-
 /// Proves INV-32: the same seed gives the same run, to the last event.
 #[test]
 fn the_same_seed_gives_the_same_run() {
@@ -177,5 +163,23 @@ fn the_same_seed_gives_the_same_run() {
         let (first, second) = (run_seed(seed, false), run_seed(seed, true));
         assert_eq!(first.hash, second.hash, "seed {seed}");
         assert_ne!(first.hash, run_seed(seed + 1, false).hash);
+    }
+}
+
+mod full {
+    use super::*;
+
+    /// Proves INV-32: every cycle of a run, whatever goes wrong in it, replays from its recording to the
+    /// identical line, reasons, task, effects and loop state.
+    #[test]
+    fn every_cycle_replays() {
+        let mut replayed = 0;
+        for seed in (1..=8).map(|seed| seed * 60) {
+            let run = run_seed(seed, false);
+            assert_eq!(run.failed, None, "seed {seed}");
+            replayed += run.counted["turns recorded and run again"];
+        }
+        println!("{replayed} turns replayed");
+        assert!(replayed > 2_000, "{replayed} turns were recorded");
     }
 }

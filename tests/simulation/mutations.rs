@@ -114,14 +114,6 @@ fn seed_fails(seed: u64, guarded: bool) -> Option<(String, String)> {
     run(&Case { guarded, ..Case::of(seed) }, false).failed
 }
 
-/// Control run: without a guard, the unmodified core keeps every rule that does not need one.
-#[test]
-fn without_a_guard_the_whole_core_passes() {
-    for seed in 1..=150 {
-        assert_eq!(seed_fails(seed, false), None, "seed {seed}");
-    }
-}
-
 /// Applies one mutation after the other and prints the seed that found it.
 #[test]
 fn every_mutation_is_found() {
@@ -163,4 +155,16 @@ fn every_mutation_is_found() {
     });
     let missed = missed.into_inner().unwrap();
     assert!(missed.is_empty(), "not found within the default seeds: {missed:?}");
+}
+
+mod full {
+    use super::*;
+
+    /// Control run: without a guard, the unmodified core keeps every rule that does not need one.
+    #[test]
+    fn without_a_guard_the_whole_core_passes() {
+        for seed in 1..=150 {
+            assert_eq!(seed_fails(seed, false), None, "seed {seed}");
+        }
+    }
 }

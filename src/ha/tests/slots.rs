@@ -371,48 +371,6 @@ fn a_lost_slot_is_not_published() {
     assert!(status.contains(r#""slots":{"a":1000},"retain_slots":["a","b","c"]"#), "{status}");
 }
 
-/// A slot that is lost again after each copy costs a standby few restarts, even if PostgreSQL loses it at once.
-#[test]
-fn useless_copies_become_rare() {
-    let mut scene = with_slots(Scenario::replica(), both()).set(|script| {
-        script.view.status.slots = [("cdc".to_owned(), Lsn(800))].into();
-        script.pg.slots.push(Slot { lost: true, ..logical("cdc", 800) });
-    });
-    let (mut restarts, mut waited) = (Vec::new(), 0);
-    for second in (0..3600).step_by(2) {
-        let came = turn(&mut scene);
-        match came.task {
-            Some(Task::CopySlots { .. }) => {
-                restarts.push(second);
-                let now = scene.now();
-                scene.loop_state.slots.on_copy_ended(true, now);
-            }
-            Some(_) => panic!("{came:?}"),
-            None => {
-                assert!(came.fired(Rule::UnusableSlotCopy), "it is said: {came:?}");
-                waited += 1;
-            }
-        }
-        scene = scene.later(2_000);
-    }
-    assert_eq!(restarts, [0, 20, 60, 140, 300, 620, 1220, 1820, 2420, 3020], "{waited}");
-    // Attempts that stopped no server do not count: the leader had no slot to copy, or did not answer.
-    let mut scene = scene.later(3_600_000);
-    for _ in 0..3 {
-        assert!(turn(&mut scene).task.is_some());
-        let now = scene.now();
-        scene.loop_state.slots.on_copy_ended(false, now);
-    }
-    let mut scene = scene.set(|script| {
-        let why = "cdc is lost there".to_owned();
-        script.slot_files =
-            Err(hathi_model::effects::PgError::Failed { what: "logical slots", why });
-    });
-    let (outcome, done) = scene.perform(came_task());
-    assert!(matches!(outcome, hathi_model::task::TaskOutcome::Failed(_)), "{outcome:?}");
-    assert_eq!(done, [ReadSlots(&["cdc"], "b")], "neither a restart nor a word to the others");
-}
-
 /// It stays in pause, if it is ignored, while it has a reader, and if this agent never managed it.
 #[test]
 fn a_slot_goes_with_its_declaration() {
@@ -687,5 +645,51 @@ fn a_standby_restarts_once_for_slots_that_appear_one_by_one() {
             _ => 0,
         };
         assert_eq!(copied, expected, "{published} after {later_ms} ms");
+    }
+}
+
+mod full {
+    use super::*;
+
+    /// A slot that is lost again after each copy costs a standby few restarts, even if PostgreSQL loses it at once.
+    #[test]
+    fn useless_copies_become_rare() {
+        let mut scene = with_slots(Scenario::replica(), both()).set(|script| {
+            script.view.status.slots = [("cdc".to_owned(), Lsn(800))].into();
+            script.pg.slots.push(Slot { lost: true, ..logical("cdc", 800) });
+        });
+        let (mut restarts, mut waited) = (Vec::new(), 0);
+        for second in (0..3600).step_by(2) {
+            let came = turn(&mut scene);
+            match came.task {
+                Some(Task::CopySlots { .. }) => {
+                    restarts.push(second);
+                    let now = scene.now();
+                    scene.loop_state.slots.on_copy_ended(true, now);
+                }
+                Some(_) => panic!("{came:?}"),
+                None => {
+                    assert!(came.fired(Rule::UnusableSlotCopy), "it is said: {came:?}");
+                    waited += 1;
+                }
+            }
+            scene = scene.later(2_000);
+        }
+        assert_eq!(restarts, [0, 20, 60, 140, 300, 620, 1220, 1820, 2420, 3020], "{waited}");
+        // Attempts that stopped no server do not count: the leader had no slot to copy, or did not answer.
+        let mut scene = scene.later(3_600_000);
+        for _ in 0..3 {
+            assert!(turn(&mut scene).task.is_some());
+            let now = scene.now();
+            scene.loop_state.slots.on_copy_ended(false, now);
+        }
+        let mut scene = scene.set(|script| {
+            let why = "cdc is lost there".to_owned();
+            script.slot_files =
+                Err(hathi_model::effects::PgError::Failed { what: "logical slots", why });
+        });
+        let (outcome, done) = scene.perform(came_task());
+        assert!(matches!(outcome, hathi_model::task::TaskOutcome::Failed(_)), "{outcome:?}");
+        assert_eq!(done, [ReadSlots(&["cdc"], "b")], "neither a restart nor a word to the others");
     }
 }
