@@ -5,6 +5,7 @@
 //! primary ceases to give way before its standbys have counted their rounds.
 
 use crate::events::Events;
+use crate::heartbeat::primary::does_store_need;
 use crate::heartbeat::{Heartbeats, round_ms};
 use crate::loop_state::LoopState;
 use crate::rules::standby_names::StandbyNames;
@@ -188,7 +189,11 @@ fn conclude(ports: &Ports, heartbeats: &Heartbeats, events: &Events, flow: Flow)
         }
         state.commit_watch
     };
-    if (super::SUSPECT_ROUNDS..=2 * ROUNDS).contains(&watch.unconfirmed_rounds()) {
+    // In a store of two, the standby takes the store with it, so the cycles can give it up only after its return.
+    let view = heartbeats.view_led_by(&settings.me);
+    let awaits_standby = view.is_some_and(|view| does_store_need(&view, &settings.me));
+    let last = if awaits_standby && !settings.synchronous.strict { u64::MAX } else { 2 * ROUNDS };
+    if (super::SUSPECT_ROUNDS..=last).contains(&watch.unconfirmed_rounds()) {
         events.post(Event::Poke("commits that are not confirmed"));
     }
     let stall = watch.stall().map(|(cause, rounds)| (cause, rounds * round_ms(ports, heartbeats)));
@@ -197,7 +202,9 @@ fn conclude(ports: &Ports, heartbeats: &Heartbeats, events: &Events, flow: Flow)
     {
         let _ = on_stall.send(stall);
     }
-    let reason = watch.reason_to_give_way(&settings);
+    let reason = watch
+        .reason_to_give_way(&settings)
+        .filter(|cause| !(awaits_standby && *cause == StallCause::Standbys));
     if !lease.set_gives_way(reason.is_some())
         && let Some(cause) = reason
     {

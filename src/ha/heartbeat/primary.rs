@@ -136,7 +136,7 @@ pub async fn watch_standbys(
 
 /// True if the embedded store has no majority without this member. A cut cannot give it a successor then, so it keeps its
 /// clients until its lease ends. A learner counts, because it may have become a voter.
-fn does_store_need(view: &ClusterView, me: &MemberName) -> bool {
+pub(super) fn does_store_need(view: &ClusterView, me: &MemberName) -> bool {
     view.store.as_ref().is_some_and(|store| {
         store.servers.len() <= 2 && store.server(me.as_str()).is_some_and(|it| it.is_voter)
     })
