@@ -6,13 +6,11 @@
 //!
 //! Never in here: code for one particular store.
 
-pub mod certificates;
 pub mod faults;
 pub mod groups;
 pub mod lock;
 pub mod outage;
 pub mod records;
-pub mod servers;
 mod strict;
 pub mod table;
 pub mod watching;
@@ -21,7 +19,7 @@ use crate::{Address, CitusGroup, Dcs, DcsError, Deadline, Timing, boottime, midd
 use async_trait::async_trait;
 use futures::future::BoxFuture;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// The reason why this store cannot run a test.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -128,6 +126,9 @@ pub trait Harness: Send + Sync + 'static {
 
     /// An empty store that is ready to answer. Dropping it ends all its processes.
     async fn fresh(&self, needs: Requirement) -> Box<dyn Store>;
+
+    /// The time by which a request between these moments, both after [`Self::fresh`], may be late because of the machine.
+    fn allowance(&self, from: Instant, to: Instant) -> Duration;
 
     /// The shortest timing that this store accepts.
     fn quick(&self) -> Timing {

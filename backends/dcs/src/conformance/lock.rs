@@ -7,7 +7,6 @@ use crate::{
     Timing, boottime,
 };
 use futures::{FutureExt, StreamExt};
-use hathi_test_support::stall;
 use std::time::{Duration, Instant};
 
 pub(super) async fn latest(dcs: &dyn Dcs) -> ClusterView {
@@ -123,7 +122,6 @@ pub async fn only_the_owner_renews_and_releases(harness: &dyn Harness) -> Outcom
 pub async fn an_abandoned_lock_is_free_after_ttl(harness: &dyn Harness) -> Outcome {
     let case = TestStore::quick(harness).await;
     let (a, b) = case.pair().await;
-    stall::observe();
     let asked = boottime();
     a.acquire_leader(soon()).await.expect("a free lock");
     // On Kubernetes each member counts the ttl from its own first sight of the lock, which a first connection delays.
@@ -143,7 +141,7 @@ pub async fn an_abandoned_lock_is_free_after_ttl(harness: &dyn Harness) -> Outco
     let (shortest, longest) = (boottime().since(asked), held.since(seen));
     assert!(shortest >= case.timing.ttl_ms(), "gone after {shortest} ms, before the ttl");
     // The store's own clock stands still with the machine.
-    let stalled = stall::allowance(began, Instant::now());
+    let stalled = harness.allowance(began, Instant::now());
     let allowed = case.gone_ms() + 500 + u64::try_from(stalled.as_millis()).unwrap_or_default();
     assert!(longest <= allowed, "still held after {longest} ms, allowed {allowed}");
     b.acquire_leader(soon()).await.expect("an expired lock is free");

@@ -13,8 +13,10 @@ use hathi_dcs::{
     Change, ClusterView, Dcs, DcsError, Deadline, Expect, Freshness, Record, Status, Timing,
     Version,
 };
+use hathi_test_support::stall;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
 
 /// So many members. The suite's clients are on one of them.
 struct Members(usize);
@@ -39,6 +41,10 @@ impl Harness for Members {
     async fn fresh(&self, _needs: Requirement) -> Box<dyn Store> {
         Box::new(Running::start(self.0, false).await)
     }
+
+    fn allowance(&self, from: Instant, to: Instant) -> Duration {
+        stall::allowance(from, to)
+    }
 }
 
 #[async_trait]
@@ -50,10 +56,15 @@ impl Harness for WithTool {
     async fn fresh(&self, _needs: Requirement) -> Box<dyn Store> {
         Box::new(Running::start(3, true).await)
     }
+
+    fn allowance(&self, from: Instant, to: Instant) -> Duration {
+        stall::allowance(from, to)
+    }
 }
 
 impl Running {
     async fn start(members: usize, with_tool: bool) -> Self {
+        stall::observe();
         let group = Group::start(members).await;
         let home = group.follower().await;
         until("the home is in touch", || group.node(home).has_recent_quorum().then_some(())).await;

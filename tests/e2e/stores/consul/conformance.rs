@@ -1,7 +1,7 @@
 //! The conformance suite, with one server and with three.
 
 use super::harness::RealConsul;
-use hathi_dcs::conformance::servers::judge;
+use crate::stores::servers::judge;
 use hathi_dcs::conformance::table;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

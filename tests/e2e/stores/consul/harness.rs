@@ -1,10 +1,10 @@
 //! Real Consul servers for the conformance suite.
 
+use crate::stores::servers::ServerKind;
 use async_trait::async_trait;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use hathi_consul::{Consul as Backend, open};
-use hathi_dcs::conformance::servers::ServerKind;
 use hathi_dcs::conformance::{Requirement, Unsupported, addresses, until};
 use hathi_dcs::sections::ConsulSection;
 use hathi_dcs::{Dcs, MemberName, Scope, Timing};

@@ -1,7 +1,7 @@
 //! Tokens, certificates, and a server's own minimum for sessions.
 
 use super::harness::{TIMING, backend, config};
-use hathi_dcs::conformance::certificates::{
+use crate::stores::certificates::{
     ClientCertificates, both_sides_verify_certificates, renewed_certificates_are_used,
 };
 use hathi_dcs::conformance::soon;

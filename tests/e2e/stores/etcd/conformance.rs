@@ -1,7 +1,7 @@
 //! The conformance suite, on every kind of etcd that the tests can start.
 
 use super::harness::RealEtcd;
-use hathi_dcs::conformance::servers::judge;
+use crate::stores::servers::judge;
 use hathi_dcs::conformance::table;
 use hathi_test_support::EtcdVersion;
 

@@ -1,9 +1,9 @@
 //! Real etcd servers for the conformance suite.
 
+use crate::stores::servers::ServerKind;
 use async_trait::async_trait;
 use etcd_client::Client;
 use futures::StreamExt;
-use hathi_dcs::conformance::servers::ServerKind;
 use hathi_dcs::conformance::watching::Wakes;
 use hathi_dcs::conformance::{Requirement, Unsupported, addresses, soon};
 use hathi_dcs::sections::EtcdSection;

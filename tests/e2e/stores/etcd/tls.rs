@@ -1,10 +1,10 @@
 //! Certificates on both sides.
 
 use super::harness::{TIMING, backend, config, install_tls};
-use futures::StreamExt;
-use hathi_dcs::conformance::certificates::{
+use crate::stores::certificates::{
     ClientCertificates, both_sides_verify_certificates, renewed_certificates_are_used,
 };
+use futures::StreamExt;
 use hathi_dcs::conformance::soon;
 use hathi_dcs::sections::EtcdSection;
 use hathi_dcs::{Change, Dcs, Freshness};

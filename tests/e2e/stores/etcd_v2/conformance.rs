@@ -1,7 +1,7 @@
 //! The conformance suite, on etcd's v2 API.
 
 use super::harness::RealEtcdV2;
-use hathi_dcs::conformance::servers::judge;
+use crate::stores::servers::judge;
 use hathi_dcs::conformance::table;
 use hathi_test_support::EtcdVersion;
 

@@ -1,9 +1,9 @@
 //! Real etcd servers with the v2 API, for the conformance suite.
 
+use crate::stores::servers::ServerKind;
 use async_trait::async_trait;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
-use hathi_dcs::conformance::servers::ServerKind;
 use hathi_dcs::conformance::{Requirement, Unsupported, addresses, soon};
 use hathi_dcs::sections::EtcdSection;
 use hathi_dcs::{Dcs, MemberName, Scope, Timing};

@@ -1,10 +1,10 @@
 //! Logins, certificates, servers that DNS names, and servers without the v2 API.
 
 use super::harness::{ask, backend, config, demand_login, options};
-use futures::StreamExt;
-use hathi_dcs::conformance::certificates::{
+use crate::stores::certificates::{
     ClientCertificates, both_sides_verify_certificates, renewed_certificates_are_used,
 };
+use futures::StreamExt;
 use hathi_dcs::conformance::{addresses, soon, until};
 use hathi_dcs::sections::{EtcdSection, EtcdSrv};
 use hathi_dcs::{Change, Dcs, DcsError, Freshness, Renewable, Scope, Secret, Timing};

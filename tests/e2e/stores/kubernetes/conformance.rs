@@ -1,7 +1,7 @@
 //! The conformance suite, with Endpoints and ConfigMaps, and with one API server and three.
 
 use super::harness::RealKubernetes;
-use hathi_dcs::conformance::servers::on;
+use crate::stores::servers::on;
 use hathi_dcs::conformance::{run_some, run_without_faults, table};
 
 /// Impossible here: no member record is bound to a lease, and no record is a value under a key.

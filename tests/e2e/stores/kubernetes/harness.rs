@@ -1,7 +1,7 @@
 //! Real API servers for the conformance suite.
 
+use crate::stores::servers::ServerKind;
 use async_trait::async_trait;
-use hathi_dcs::conformance::servers::ServerKind;
 use hathi_dcs::conformance::{Outcome, Requirement, Unsupported};
 use hathi_dcs::sections::{KubernetesSection, ServiceAccount};
 use hathi_dcs::{Dcs, MemberName, Scope, Timing};

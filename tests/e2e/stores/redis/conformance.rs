@@ -1,7 +1,7 @@
 //! The conformance suite, with one server.
 
 use super::harness::RealRedis;
-use hathi_dcs::conformance::servers::judge;
+use crate::stores::servers::judge;
 use hathi_dcs::conformance::table;
 
 mod quick {

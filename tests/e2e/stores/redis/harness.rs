@@ -1,7 +1,7 @@
 //! A real Redis server for the conformance suite.
 
+use crate::stores::servers::ServerKind;
 use async_trait::async_trait;
-use hathi_dcs::conformance::servers::ServerKind;
 use hathi_dcs::conformance::{Requirement, Unsupported, addresses, until};
 use hathi_dcs::sections::RedisSection;
 use hathi_dcs::{Dcs, MemberName, Scope, Timing};

@@ -1,10 +1,10 @@
 //! Passwords, rights, certificates, and servers that cannot be used.
 
 use super::harness::{TIMING, backend, config};
-use futures::StreamExt;
-use hathi_dcs::conformance::certificates::{
+use crate::stores::certificates::{
     ClientCertificates, both_sides_verify_certificates, renewed_certificates_are_used,
 };
+use futures::StreamExt;
 use hathi_dcs::conformance::{soon, until};
 use hathi_dcs::sections::{RedisSection, RedisTlsSection};
 use hathi_dcs::{Change, Dcs, DcsError, Expect, Freshness, MemberData, Renewable, Secret, Timing};

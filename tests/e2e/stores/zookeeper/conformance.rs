@@ -1,7 +1,7 @@
 //! The conformance suite, with one server and with three.
 
 use super::harness::RealZooKeeper;
-use hathi_dcs::conformance::servers::{judge, on};
+use crate::stores::servers::{judge, on};
 use hathi_dcs::conformance::{run_without_faults, table};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

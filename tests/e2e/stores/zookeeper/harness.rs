@@ -1,7 +1,7 @@
 //! Real ZooKeeper servers for the conformance suite.
 
+use crate::stores::servers::ServerKind;
 use async_trait::async_trait;
-use hathi_dcs::conformance::servers::ServerKind;
 use hathi_dcs::conformance::{Requirement, Unsupported, addresses};
 use hathi_dcs::sections::ZooKeeperSection;
 use hathi_dcs::{Dcs, MemberName, Scope, Timing};

@@ -1,7 +1,7 @@
 //! Certificates, credentials and access lists.
 
 use super::harness::{TIMING, backend, client, config};
-use hathi_dcs::conformance::certificates::{
+use crate::stores::certificates::{
     ClientCertificates, both_sides_verify_certificates, renewed_certificates_are_used,
 };
 use hathi_dcs::conformance::{addresses, soon};

@@ -1,7 +1,7 @@
 //! TLS certificates of client and server, for every store that supports them.
 
-use super::{soon, until};
-use crate::{Dcs, DcsError, Deadline, Freshness, MemberData, Renewable};
+use hathi_dcs::conformance::{assert_unreachable, soon, until};
+use hathi_dcs::{Dcs, DcsError, Deadline, Freshness, MemberData, Renewable};
 use hathi_test_support::certs::Certs;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -35,7 +35,7 @@ pub async fn both_sides_verify_certificates(
         ("no certificate of ours", ClientCertificates { cert: None, key: None, ..whole.clone() }),
     ] {
         let answer = open(wrong).load(Freshness::Latest, Deadline::in_ms(2_500)).await;
-        super::assert_unreachable(what, answer);
+        assert_unreachable(what, answer);
     }
     let missing = ClientCertificates { cacert: Some("/nowhere/ca.pem".into()), ..whole };
     let answer = open(missing).load(Freshness::Latest, soon()).await;
@@ -60,7 +60,7 @@ pub async fn renewed_certificates_are_used<B: Dcs + Renewable>(
     let [cacert, cert, key] = [&own.ca, &own.cert, &own.key].map(|file| Some(file.clone()));
     let files = ClientCertificates { cacert, cert, key };
     let (me, config) = (open(config_of(files.clone())), config_of(files));
-    let renew = || me.prepare_credentials(&config).map(crate::PendingCredentials::apply);
+    let renew = || me.prepare_credentials(&config).map(hathi_dcs::PendingCredentials::apply);
     let is_served = async || me.load(Freshness::Latest, Deadline::in_ms(2_500)).await.is_ok();
 
     assert!(!is_served().await, "an unknown authority");

@@ -1,17 +1,17 @@
 //! Stores that consist of server processes: starts them, gives them to the tests and inflicts the
 //! faults. A [`ServerKind`] does what differs between the stores.
 
-use super::{
+use async_trait::async_trait;
+use hathi_dcs::conformance::{
     Fault, FaultTarget, Harness, Outcome, Requirement, Store, Summary, TrafficDirection,
     Unsupported, WAIT_TIMEOUT_MS, run_all,
 };
-use crate::{CitusGroup, Dcs, Deadline, MemberName, Scope, Timing};
-use async_trait::async_trait;
-use hathi_test_support::StoreServers;
+use hathi_dcs::{CitusGroup, Dcs, Deadline, MemberName, Scope, Timing};
 use hathi_test_support::proxy::Proxy;
+use hathi_test_support::{StoreServers, stall};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tokio::sync::{Mutex, OnceCell, RwLock};
 
 /// One kind of servers, in a certain number. Its methods are called while the servers answer;
@@ -141,6 +141,7 @@ impl<K: ServerKind> Harness for Servers<K> {
     }
 
     async fn fresh(&self, needs: Requirement) -> Box<dyn Store> {
+        stall::observe();
         let servers = match needs {
             Requirement::Health => self.healthy.get_or_init(|| self.start(needs)).await.clone(),
             Requirement::Faults | Requirement::LostAnswers | Requirement::Rights => {
@@ -151,6 +152,10 @@ impl<K: ServerKind> Harness for Servers<K> {
         let scope = format!("batman{}", self.scopes.fetch_add(1, Ordering::Relaxed));
         self.kind.begin(&*servers.read().await, &scope, needs).await;
         Box::new(Cluster { kind: self.kind.clone(), servers, scope, hit: Mutex::new(None) })
+    }
+
+    fn allowance(&self, from: Instant, to: Instant) -> Duration {
+        stall::allowance(from, to)
     }
 
     fn lasting_ttl(&self) -> u32 {
