@@ -131,7 +131,6 @@ pub const INTENDED: &[(&str, Difference)] = {
         ("history-reason", Omitted(" (no recovery target specified)")),
         ("survival-line", Line(" The cluster ")),
         ("survival-line", Line(" A dead primary stops writes ")),
-        ("survival-line", Line(" To shorten that, run ")),
     ]
 };
 
