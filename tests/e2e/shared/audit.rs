@@ -106,7 +106,13 @@ fn check_outage(test: &NetworkTest, before: &Before, rows: &[Accepted], expected
     );
     let is_same_server = test.cluster.nodes[test.primary].postmaster() == before.postmaster;
     assert!(is_same_server || !expected.keeps_primary, "the primary was restarted: {}", report());
-    for (from, to) in gaps(test, before.at) {
+    check_gaps(test, before.at, expected);
+}
+
+/// Checks that writes were back in time after each gap since `since`. A test with a cluster of its own calls this too.
+pub fn check_gaps(test: &NetworkTest, since: Instant, expected: &Expected) {
+    let report = || format!("{expected:?}\n{}", test.cluster.report());
+    for (from, to) in gaps(test, since) {
         let limit = expected.longest_gap + stall::allowance(from, to);
         println!("no write for {:.1?} of {limit:.1?}", to - from);
         assert!(to - from <= limit, "no write for {:?}: {}", to - from, report());

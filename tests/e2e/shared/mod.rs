@@ -9,7 +9,7 @@ mod clients;
 mod expected;
 mod stage;
 
-pub use audit::{compare_interruptions, events, gaps};
+pub use audit::{check_gaps, compare_interruptions, events, gaps};
 pub use expected::Expected;
 
 use crate::network::network_test::NetworkTest;
