@@ -1,7 +1,7 @@
 //! Short runs of `tests/scripts/chaos`: some faults in each mode and on each store. The seed is fixed, so that a commit
 //! gets the same faults on every day. `CHAOS_SEED` and `CHAOS_MINUTES` choose other runs.
 
-use super::{ETCD, on_machines};
+use super::on_machines;
 use hathi_test_support::chaos::{Fault, Mode, Options, Verdict, run};
 use hathi_test_support::{Agent, Store};
 use std::time::Duration;
@@ -55,32 +55,6 @@ macro_rules! runs {
 
 runs! {
     as_initialized: 23, Store::Raft, Fast;
-    raft_sync: 1, Store::Raft, Sync;
-    etcd_failsafe: 2, ETCD, Failsafe;
-    etcd_quorum: 3, ETCD, Quorum;
-    consul_quorum: 4, Store::Consul { members: 3 }, Quorum;
-    zookeeper_quorum: 5, Store::ZooKeeper { members: 3 }, Quorum;
-    redis_quorum: 6, Store::Redis, Quorum;
-    kubernetes_quorum: 7, Store::Kubernetes { endpoints: true }, Quorum;
-}
-
-/// The members of the store change among other faults.
-#[test]
-fn raft_members() {
-    let faults = [
-        Fault::ReplicaRemoved,
-        Fault::ReplicaReplaced,
-        Fault::Switchover,
-        Fault::PrimaryPostmasterKilled,
-    ];
-    ends_clean(15, Store::Raft, Mode::Quorum, &faults);
-}
-
-/// The faults are those that can end in a revocation of the lock.
-#[test]
-fn raft_revocations() {
-    let faults = [Fault::PrimaryCut, Fault::PrimaryMute, Fault::PrimaryDeaf, Fault::PrimaryKilled];
-    ends_clean(16, Store::Raft, Mode::Fast, &faults);
 }
 
 mod forecasts {
@@ -122,7 +96,8 @@ mod forecasts {
 
 /// Only for `scripts/test --long`.
 mod long {
-    use super::{Duration, ETCD, Mode, Store, number, on_machines};
+    use super::{Duration, Fault, Mode, Store, ends_clean, number, on_machines};
+    use crate::network::ETCD;
     use crate::network::fast_failover::survives_short_stalls;
 
     #[test]
@@ -140,7 +115,34 @@ mod long {
         on_machines(3, |network| survives_short_stalls(network, lasts));
     }
 
+    /// The members of the store change among other faults.
+    #[test]
+    fn raft_members() {
+        let faults = [
+            Fault::ReplicaRemoved,
+            Fault::ReplicaReplaced,
+            Fault::Switchover,
+            Fault::PrimaryPostmasterKilled,
+        ];
+        ends_clean(15, Store::Raft, Mode::Quorum, &faults);
+    }
+
+    /// The faults are those that can end in a revocation of the lock.
+    #[test]
+    fn raft_revocations() {
+        let faults =
+            [Fault::PrimaryCut, Fault::PrimaryMute, Fault::PrimaryDeaf, Fault::PrimaryKilled];
+        ends_clean(16, Store::Raft, Mode::Fast, &faults);
+    }
+
     runs! {
+        raft_sync: 1, Store::Raft, Sync;
+        etcd_failsafe: 2, ETCD, Failsafe;
+        etcd_quorum: 3, ETCD, Quorum;
+        consul_quorum: 4, Store::Consul { members: 3 }, Quorum;
+        zookeeper_quorum: 5, Store::ZooKeeper { members: 3 }, Quorum;
+        redis_quorum: 6, Store::Redis, Quorum;
+        kubernetes_quorum: 7, Store::Kubernetes { endpoints: true }, Quorum;
         raft_async: 8, Store::Raft, Async;
         raft_quorum: 9, Store::Raft, Quorum;
         etcd_async: 10, ETCD, Async;

@@ -1,7 +1,7 @@
 //! A checkpointer that does not read the configuration, as during a long checkpoint.
 
 use super::network_test::NetworkTest;
-use super::on_machines;
+use crate::shared::{Expected, steps};
 use hathi_process::ProcessId;
 use hathi_test_support::fast_failover::{looks_armed, looks_protected};
 use hathi_test_support::process::{pause_pid, signal_pid};
@@ -30,51 +30,47 @@ async fn set_mode(test: &NetworkTest, mode: &str) {
 }
 
 /// The commits of a successor wait although its checkpointer has read nothing.
-#[test]
-fn a_successor_waits_without_its_checkpointer() {
-    on_machines(3, |network| async move {
-        let mut test = NetworkTest::start(network, json!({})).await;
-        let stopped = [
-            stop_checkpointer(&test, test.replica()).await,
-            stop_checkpointer(&test, test.other_replica()).await,
-        ];
-        let (old, cut) = (test.primary, Instant::now());
-        test.network.unplug(old);
-        let (new, _) = test.another_writes(old, cut).await;
-        let pg = test.cluster.nodes[new].pg();
-        let standby = &test.cluster.nodes[3 - old - new];
-        let receiver = hathi_process::wal_receiver(standby.postmaster().unwrap().cast_signed());
-        let receiver = receiver.expect("the standby has confirmed a row").pid.cast_unsigned();
-        pause_pid(receiver);
-        test.cluster.wait("a commit that waits", || sql::value(pg, WAITING_COMMIT)).await;
-        stopped.into_iter().chain([receiver]).for_each(|pid| signal_pid(pid, Signal::CONT));
-        test.network.plug(old);
-        test.led_by(new).await;
-        test.end(&[]).await;
-    });
+async fn a_successor_waits_without_its_checkpointer(test: &mut NetworkTest) -> Expected {
+    let stopped = [
+        stop_checkpointer(test, test.replica()).await,
+        stop_checkpointer(test, test.other_replica()).await,
+    ];
+    let (old, died) = (test.primary, Instant::now());
+    test.cluster.power_off(old);
+    let (new, _) = test.another_writes(old, died).await;
+    let pg = test.cluster.nodes[new].pg();
+    let standby = &test.cluster.nodes[3 - old - new];
+    let receiver = hathi_process::wal_receiver(standby.postmaster().unwrap().cast_signed());
+    let receiver = receiver.expect("the standby has confirmed a row").pid.cast_unsigned();
+    pause_pid(receiver);
+    test.cluster.wait("a commit that waits", || sql::value(pg, WAITING_COMMIT)).await;
+    stopped.into_iter().chain([receiver]).for_each(|pid| signal_pid(pid, Signal::CONT));
+    test.cluster.power_on(old);
+    Expected::NEW_LEADER
 }
 
 /// The first names count when the checkpointer has read them.
-#[test]
-fn first_names_wait_for_the_checkpointer() {
-    on_machines(3, |network| async move {
-        let test = NetworkTest::start(network, json!({})).await;
-        let (cluster, pg) = (&test.cluster, test.cluster.nodes[test.primary].pg());
-        set_mode(&test, "off").await;
-        let no_names = "SELECT 1 WHERE current_setting('synchronous_standby_names') = ''";
-        cluster.wait("no names", || sql::value(pg, no_names)).await;
-        // Without names a commit ends only if the checkpointer has read that.
-        let commit = "SET synchronous_commit = on; CREATE TABLE unprotected ()";
-        sql::query(pg, commit).await.expect("a commit");
-        let checkpointer = stop_checkpointer(&test, test.primary).await;
-        set_mode(&test, "quorum").await;
-        cluster.logged(test.primary, "problem (synchronous):").await;
-        let view = cluster.get(test.primary, "/cluster").await.expect("an answer").body;
-        assert!(!view.contains("quorum_standby"), "{view}");
-        assert!(looks_armed(cluster).await.is_err(), "{}", cluster.report());
-        signal_pid(checkpointer, Signal::CONT);
-        cluster.wait("standbys that may take over", || looks_protected(cluster)).await;
-        cluster.logged(test.primary, "problem (synchronous) has ended").await;
-        test.end(&[]).await;
-    });
+async fn first_names_wait_for_the_checkpointer(test: &mut NetworkTest) -> Expected {
+    let (cluster, pg) = (&test.cluster, test.cluster.nodes[test.primary].pg());
+    set_mode(test, "off").await;
+    let no_names = "SELECT 1 WHERE current_setting('synchronous_standby_names') = ''";
+    cluster.wait("no names", || sql::value(pg, no_names)).await;
+    // Without names a commit ends only if the checkpointer has read that.
+    let commit = "SET synchronous_commit = on; CREATE TABLE unprotected ()";
+    sql::query(pg, commit).await.expect("a commit");
+    let checkpointer = stop_checkpointer(test, test.primary).await;
+    set_mode(test, "quorum").await;
+    cluster.logged(test.primary, "problem (synchronous):").await;
+    let view = cluster.get(test.primary, "/cluster").await.expect("an answer").body;
+    assert!(!view.contains("quorum_standby"), "{view}");
+    assert!(looks_armed(cluster).await.is_err(), "{}", cluster.report());
+    signal_pid(checkpointer, Signal::CONT);
+    cluster.wait("standbys that may take over", || looks_protected(cluster)).await;
+    cluster.logged(test.primary, "problem (synchronous) has ended").await;
+    Expected::CALM
+}
+
+steps! {
+    quick: a_successor_waits_without_its_checkpointer;
+    full: first_names_wait_for_the_checkpointer;
 }

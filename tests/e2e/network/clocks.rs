@@ -4,6 +4,7 @@
 //! the true one).
 
 use super::network_test::{NetworkTest, TTL, options};
+use super::on_machines;
 use hathi_test_support::{Network, Store};
 use serde_json::json;
 use std::sync::Arc;
@@ -12,7 +13,7 @@ use std::time::{Duration, Instant};
 /// The wall clock jumps an hour forward and two back, on the primary, then on a replica, then on all
 /// machines. The lease does not depend on wall clocks, so the leader stays and clients notice nothing. Then
 /// there is a takeover, while every machine has another wall clock.
-pub async fn wall_clocks_jump(network: Arc<Network>, store: Store) {
+async fn jump_wall_clocks(network: Arc<Network>, store: Store) {
     let mut options = options(&network, store);
     options.wall_clocks = true;
     // PostgreSQL checks the keepalives of a connection by its wall clock. That is outside of this test.
@@ -62,4 +63,16 @@ fn assert_believes(test: &NetworkTest, node: usize) {
     };
     let (one, two) = (of(1), of(2));
     assert!(one.contains("86400") && two.contains("172800"), "{one}{two}");
+}
+
+#[test]
+fn wall_clocks_jump() {
+    on_machines(3, |network| jump_wall_clocks(network, Store::Raft));
+}
+
+mod long {
+    #[test]
+    fn wall_clocks_jump_on_etcd() {
+        super::on_machines(3, |network| super::jump_wall_clocks(network, crate::network::ETCD));
+    }
 }

@@ -1,5 +1,6 @@
 //! Checks that the search for a second primary works: without fencing there is one, and it is found.
 
+use crate::network::on_machines;
 use hathi_test_support::chaos::{Fault, Mode, Options, Verdict, run};
 use hathi_test_support::{Agent, Network, Store};
 use std::sync::Arc;
@@ -9,20 +10,24 @@ use std::time::Duration;
 /// «two writers». With the guard the same run is clean.
 ///
 /// The old primary still sends WAL to both replicas, and one of them leads all the same.
-pub async fn without_a_guard_two_writers_are_found(network: Arc<Network>, store: Store) {
-    assert_eq!(verdict_of(network, store, false).await, Verdict::TwoWriters);
+#[test]
+fn without_a_guard_two_writers_are_found() {
+    on_machines(3, async |network| {
+        assert_eq!(verdict_of(network, false).await, Verdict::TwoWriters)
+    });
 }
 
-pub async fn with_the_guard_the_same_run_is_clean(network: Arc<Network>, store: Store) {
-    assert_eq!(verdict_of(network, store, true).await, Verdict::Clean);
+#[test]
+fn with_the_guard_the_same_run_is_clean() {
+    on_machines(3, async |network| assert_eq!(verdict_of(network, true).await, Verdict::Clean));
 }
 
 /// Runs one fault: the primary's agent is frozen, for so long that a slow machine has promoted another member, too.
-async fn verdict_of(network: Arc<Network>, store: Store, guard: bool) -> Verdict {
+async fn verdict_of(network: Arc<Network>, guard: bool) -> Verdict {
     let options = Options {
         seed: 0,
         lasts: Duration::from_millis(1),
-        store,
+        store: Store::Raft,
         mode: Mode::Async,
         agent: Agent::Hathi,
         hathi: crate::hathi().to_owned(),

@@ -1,29 +1,21 @@
 //! A synchronous cluster elects a leader whenever its living members can show that one of them has every commit.
 
-use super::network_test::{NetworkTest, TTL, not_strict};
+use super::network_test::{NetworkTest, not_strict};
 use super::{ETCD, on_machines};
+use crate::shared::{Expected, check_gaps, steps};
 use hathi_test_support::fast_failover::metric;
 use hathi_test_support::network::{PG_PORT, Traffic, pair};
 use hathi_test_support::sql;
 use hathi_test_support::wait::PATIENCE;
 use rustix::process::Signal;
-use serde_json::{Value, json};
+use serde_json::json;
 use std::time::Instant;
-
-/// Waits until a query on this node returns `expected`.
-async fn shows(test: &NetworkTest, node: usize, query: &str, expected: &str) {
-    let probe = || async {
-        let value = sql::value(test.cluster.nodes[node].pg(), query).await?;
-        if value == expected { Ok(()) } else { Err(value) }
-    };
-    test.cluster.wait(query, probe).await;
-}
 
 /// Waits until commits wait for this standby alone.
 async fn waits_only_for(test: &NetworkTest, standby: usize) {
     let query = "SELECT string_agg(application_name, ',') FROM pg_stat_replication \
                  WHERE sync_state IN ('quorum', 'sync')";
-    shows(test, test.primary, query, &test.cluster.nodes[standby].name).await;
+    test.shows(test.primary, query, &test.cluster.nodes[standby].name).await;
 }
 
 /// Waits until `/sync` names this many standbys, and returns them.
@@ -44,130 +36,115 @@ fn hold_stream(test: &NetworkTest, standby: usize) {
     test.network.cut(&pair(test.primary, standby, Traffic::Port(PG_PORT)));
 }
 
-/// Kills the primary's machine, and checks that another node takes over without the loss of a row. Returns that node, and how
-/// long it took.
-async fn lose_primary(mut test: NetworkTest) -> (usize, std::time::Duration) {
+/// Powers the primary's machine off until another node has taken over. Returns that node.
+async fn lose_primary(test: &mut NetworkTest) -> usize {
     let (old, lost) = (test.primary, Instant::now());
     test.cluster.power_off(old);
     let (new, _) = test.another_writes(old, lost).await;
-    let took = lost.elapsed();
     test.network.heal_all();
     test.cluster.power_on(old);
-    test.led_by(new).await;
-    test.end(&[]).await;
-    (new, took)
+    new
 }
 
-#[test]
-fn unconfirmed_wal_of_the_dead_primary_blocks_no_election() {
-    on_machines(3, |network| async move {
-        let dcs = json!({"synchronous_mode": true, "maximum_lag_on_failover": 50_000});
-        let test = NetworkTest::start(network, dcs).await;
-        let standby = test.replica();
-        hold_stream(&test, standby);
-        hold_stream(&test, test.other_replica());
-        let load = "SET synchronous_commit TO local; \
-                    CREATE TABLE bulk AS SELECT generate_series(1, 10000)";
-        sql::query(test.cluster.nodes[test.primary].pg(), load).await.expect(load);
-        // The health check compares the standby with the position that the primary has published.
-        let lags = || async {
-            let status = test.cluster.get(standby, "/replica?lag=300000").await?.status;
-            if status == 503 { Ok(()) } else { Err(status.to_string()) }
-        };
-        test.cluster.wait("the published lag", lags).await;
-        lose_primary(test).await;
-    });
+async fn unconfirmed_wal_of_the_dead_primary_blocks_no_election(
+    test: &mut NetworkTest,
+) -> Expected {
+    test.configure(json!({"synchronous_mode": true, "maximum_lag_on_failover": 50_000})).await;
+    let (standby, began) = (test.replica(), Instant::now());
+    hold_stream(test, standby);
+    hold_stream(test, test.other_replica());
+    let load = "SET synchronous_commit TO local; \
+                CREATE TABLE bulk AS SELECT generate_series(1, 10000)";
+    sql::query(test.cluster.nodes[test.primary].pg(), load).await.expect(load);
+    // The health check compares the standby with the position that the primary has published.
+    let lags = || async {
+        let status = test.cluster.get(standby, "/replica?lag=300000").await?.status;
+        if status == 503 { Ok(()) } else { Err(status.to_string()) }
+    };
+    test.cluster.wait("the published lag", lags).await;
+    let held = began.elapsed();
+    lose_primary(test).await;
+    Expected::NEW_LEADER.held_for(held)
 }
 
 /// The standby that remains cannot catch up, so the change of `/sync` stays half done.
-#[test]
-fn the_primary_dies_while_a_voter_leaves() {
-    on_machines(3, |network| async move {
-        let test = NetworkTest::start(network, json!({})).await;
-        let (stays, leaves) = (test.replica(), test.other_replica());
-        hold_stream(&test, stays);
-        test.writes(Instant::now()).await;
-        test.cluster.tag(leaves, &json!({"nosync": true})).await;
-        waits_only_for(&test, stays).await;
-        test.cluster.logged(test.primary, "to catch up").await;
-        let (new, _) = lose_primary(test).await;
-        assert_eq!(new, leaves, "only it has the last rows");
-    });
+async fn the_primary_dies_while_a_voter_leaves(test: &mut NetworkTest) -> Expected {
+    let (stays, leaves) = (test.replica(), test.other_replica());
+    hold_stream(test, stays);
+    test.writes(Instant::now()).await;
+    let began = Instant::now();
+    test.cluster.tag(leaves, &json!({"nosync": true})).await;
+    waits_only_for(test, stays).await;
+    test.cluster.logged(test.primary, "to catch up").await;
+    let held = began.elapsed();
+    assert_eq!(lose_primary(test).await, leaves, "only it has the last rows");
+    Expected::NEW_LEADER.held_for(held)
 }
 
-#[test]
-fn a_standby_outside_sync_gets_the_last_rows_from_a_voter() {
-    on_machines(3, |network| async move {
-        let test = NetworkTest::start(network, json!({"synchronous_mode": true})).await;
-        let voter = voters(&test, 1).await[0];
-        let outside = 3 - test.primary - voter;
-        test.cluster.tag(outside, &json!({"nosync": true})).await;
-        test.cluster.tag(voter, &json!({"nofailover": true})).await;
-        hold_stream(&test, outside);
-        assert_eq!(test.writes(Instant::now()).await, test.primary);
-        assert_eq!(lose_primary(test).await.0, outside);
-    });
+async fn a_standby_outside_sync_gets_the_last_rows_from_a_voter(
+    test: &mut NetworkTest,
+) -> Expected {
+    test.configure(json!({"synchronous_mode": true})).await;
+    let voter = voters(test, 1).await[0];
+    let outside = 3 - test.primary - voter;
+    test.cluster.tag(outside, &json!({"nosync": true})).await;
+    test.cluster.tag(voter, &json!({"nofailover": true})).await;
+    hold_stream(test, outside);
+    assert_eq!(test.writes(Instant::now()).await, test.primary);
+    assert_eq!(lose_primary(test).await, outside);
+    Expected::NEW_LEADER
 }
 
-/// Only the primary's decision ends the wait of the commits: the record of the standby and its WAL sender outlast the test.
-async fn lose_synchronous_standby(mut test: NetworkTest) {
-    let voter = voters(&test, 1).await[0];
+/// Only the primary's decision ends the wait of the commits: the record of the standby outlasts the time that is
+/// allowed, and so does its WAL sender.
+async fn lose_synchronous_standby(test: &mut NetworkTest) -> Expected {
+    let voter = voters(test, 1).await[0];
     test.cluster.power_off(voter);
     test.cluster.logged(test.primary, "went silent").await;
     assert_eq!(test.writes(Instant::now()).await, test.primary);
     test.cluster.power_on(voter);
-    assert_eq!(test.ready().await, test.primary);
-    test.end(&[]).await;
+    Expected::INTERRUPTION
 }
 
-fn with_long_timeouts(mode: Value) -> Value {
-    let postgresql = json!({"parameters": {"wal_sender_timeout": "1h"}});
-    json!({"synchronous_mode": mode, "fast_failover": "on", "ttl": 600, "postgresql": postgresql})
-}
-
+/// Two members and a witness. The store's leader avoids the primary, so it may die with the standby.
 #[test]
 fn a_dead_only_standby_is_given_up() {
     on_machines(3, |network| async move {
-        let dcs = with_long_timeouts(json!("quorum"));
-        lose_synchronous_standby(NetworkTest::start_with_witness(network, dcs).await).await;
-    });
-}
-
-#[test]
-fn a_dead_synchronous_standby_is_replaced() {
-    on_machines(3, |network| async move {
-        let mut dcs = with_long_timeouts(json!(true));
-        dcs["synchronous_mode_strict"] = json!(true);
-        lose_synchronous_standby(NetworkTest::start(network, dcs).await).await;
-    });
-}
-
-#[test]
-fn commits_do_not_wait_for_the_backlog_of_the_other_standby() {
-    on_machines(3, |network| async move {
-        let mut test = NetworkTest::start(network, not_strict()).await;
-        let (old, new, held) = (test.primary, test.replica(), test.other_replica());
-        let bulk = "CREATE TABLE bulk AS SELECT generate_series(1, 100000)";
-        for (node, statement) in [(held, "SELECT pg_wal_replay_pause()"), (old, bulk)] {
-            sql::query(test.cluster.nodes[node].pg(), statement).await.expect(statement);
-        }
-        let has_backlog = "SELECT pg_last_wal_receive_lsn() - pg_last_wal_replay_lsn() > 2000000";
-        shows(&test, held, has_backlog, "t").await;
-        // The other standby has to win, so it gets more WAL.
-        hold_stream(&test, held);
-        test.writes(Instant::now()).await;
-        let lost = Instant::now();
-        test.cluster.power_off(old);
-        assert_eq!(test.another_writes(old, lost).await.0, new);
-        let line = format!("commits do not wait for {}", test.cluster.nodes[held].name);
-        test.cluster.logged(new, &line).await;
-        let resume = "SELECT pg_wal_replay_resume()";
-        sql::query(test.cluster.nodes[held].pg(), resume).await.expect(resume);
-        test.network.heal_all();
-        test.cluster.power_on(old);
-        test.led_by(new).await;
+        let mut test = NetworkTest::start_with_witness(network, json!({})).await;
+        test.cluster.store_leader_beside(test.primary).await;
+        let began = Instant::now();
+        let expected = lose_synchronous_standby(&mut test).await;
+        assert_eq!(test.ready().await, test.primary);
+        check_gaps(&test, began, &expected);
         test.end(&[]).await;
     });
+}
+
+async fn a_dead_synchronous_standby_is_replaced(test: &mut NetworkTest) -> Expected {
+    test.configure(json!({"synchronous_mode": true})).await;
+    lose_synchronous_standby(test).await
+}
+
+async fn commits_do_not_wait_for_the_backlog_of_the_other_standby(
+    test: &mut NetworkTest,
+) -> Expected {
+    test.configure(not_strict()).await;
+    let (old, new, held) = (test.primary, test.replica(), test.other_replica());
+    test.execute(held, "SELECT pg_wal_replay_pause()").await;
+    test.execute(old, "CREATE TABLE bulk AS SELECT generate_series(1, 100000)").await;
+    let has_backlog = "SELECT pg_last_wal_receive_lsn() - pg_last_wal_replay_lsn() > 2000000";
+    test.shows(held, has_backlog, "t").await;
+    // The other standby has to win, so it gets more WAL.
+    hold_stream(test, held);
+    test.writes(Instant::now()).await;
+    let lost = Instant::now();
+    test.cluster.power_off(old);
+    assert_eq!(test.another_writes(old, lost).await.0, new);
+    let line = format!("commits do not wait for {}", test.cluster.nodes[held].name);
+    test.cluster.logged(new, &line).await;
+    test.execute(held, "SELECT pg_wal_replay_resume()").await;
+    test.cluster.power_on(old);
+    Expected::NEW_LEADER
 }
 
 /// Stops the primary and all voters but `staying` at the same moment.
@@ -212,39 +189,41 @@ fn the_primary_stops_together_with_one_of_two_voters() {
     });
 }
 
-#[test]
-fn locked_catalogs_do_not_delay_a_fast_failover() {
-    on_machines(3, |network| async move {
-        let test = NetworkTest::start(network, json!({})).await;
-        let (upstream, cascading) = (test.replica(), test.other_replica());
-        let name = &test.cluster.nodes[upstream].name;
-        test.cluster.tag(cascading, &json!({"replicatefrom": name, "nofailover": true})).await;
-        let senders = "SELECT count(*) FROM pg_stat_replication WHERE state = 'streaming'";
-        shows(&test, upstream, senders, "1").await;
-        assert_eq!(voters(&test, 1).await, [upstream]);
-        let is_armed = || async {
-            let armed = metric(&test.cluster, upstream, "hathi_fast_failover_armed", "").await?;
-            if armed > 0.0 { Ok(()) } else { Err("it is not".to_owned()) }
-        };
-        test.cluster.wait("an armed cluster", is_armed).await;
+async fn locked_catalogs_do_not_delay_a_fast_failover(test: &mut NetworkTest) -> Expected {
+    let (upstream, cascading) = (test.replica(), test.other_replica());
+    let name = &test.cluster.nodes[upstream].name;
+    test.cluster.tag(cascading, &json!({"replicatefrom": name, "nofailover": true})).await;
+    let senders = "SELECT count(*) FROM pg_stat_replication WHERE state = 'streaming'";
+    test.shows(upstream, senders, "1").await;
+    assert_eq!(voters(test, 1).await, [upstream]);
+    let is_armed = || async {
+        let armed = metric(&test.cluster, upstream, "hathi_fast_failover_armed", "").await?;
+        if armed > 0.0 { Ok(()) } else { Err("it is not".to_owned()) }
+    };
+    test.cluster.wait("an armed cluster", is_armed).await;
 
-        let connect = |node: usize| sql::connect(test.cluster.nodes[node].pg(), PATIENCE);
-        let holder = connect(test.primary).await.expect("a session");
-        // The switch flushes the record of the lock.
-        let lock = "BEGIN; LOCK TABLE pg_database IN ACCESS EXCLUSIVE MODE; SELECT pg_switch_wal()";
-        let watcher = connect(upstream).await.expect("a session");
-        let held = "SELECT FROM pg_lock_status() WHERE relation = 'pg_database'::regclass AND mode = 'AccessExclusiveLock'";
-        // Afterwards this session could not read the catalogs that the query needs.
-        watcher.rows(held, PATIENCE).await.expect("the locks");
-        holder.rows(lock, PATIENCE).await.expect("the lock");
-        let is_held = || async {
-            let rows = watcher.rows(held, PATIENCE).await?;
-            if rows.is_empty() { Err("no lock".to_owned()) } else { Ok(()) }
-        };
-        test.cluster.wait("the lock on the standby", is_held).await;
+    let connect = |node: usize| sql::connect(test.cluster.nodes[node].pg(), PATIENCE);
+    let holder = connect(test.primary).await.expect("a session");
+    // The switch flushes the record of the lock.
+    let lock = "BEGIN; LOCK TABLE pg_database IN ACCESS EXCLUSIVE MODE; SELECT pg_switch_wal()";
+    let watcher = connect(upstream).await.expect("a session");
+    let held = "SELECT FROM pg_lock_status() WHERE relation = 'pg_database'::regclass AND mode = 'AccessExclusiveLock'";
+    // Afterwards this session could not read the catalogs that the query needs.
+    watcher.rows(held, PATIENCE).await.expect("the locks");
+    holder.rows(lock, PATIENCE).await.expect("the lock");
+    let is_held = || async {
+        let rows = watcher.rows(held, PATIENCE).await?;
+        if rows.is_empty() { Err("no lock".to_owned()) } else { Ok(()) }
+    };
+    test.cluster.wait("the lock on the standby", is_held).await;
 
-        let (new, took) = lose_primary(test).await;
-        assert_eq!(new, upstream);
-        assert!(took < TTL, "the detachment was waived after {took:?}");
-    });
+    assert_eq!(lose_primary(test).await, upstream);
+    Expected::NEW_LEADER
+}
+
+steps! {
+    quick: locked_catalogs_do_not_delay_a_fast_failover;
+    full: unconfirmed_wal_of_the_dead_primary_blocks_no_election, the_primary_dies_while_a_voter_leaves,
+        a_standby_outside_sync_gets_the_last_rows_from_a_voter, a_dead_synchronous_standby_is_replaced,
+        commits_do_not_wait_for_the_backlog_of_the_other_standby;
 }

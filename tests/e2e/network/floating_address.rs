@@ -314,6 +314,34 @@ fn hardware_address() -> Option<String> {
     entry.split_whitespace().skip_while(|word| *word != "lladdr").nth(1).map(str::to_owned)
 }
 
+async fn a_removed_address_comes_back(test: &mut FloatingTest) {
+    let (address, primary) = (test.address, test.primary);
+    let bits = if address.is_ipv4() { 32 } else { 128 };
+    for count in 1..=3 {
+        test.network.machine(primary).ip(&format!("addr del {address}/{bits} dev eth0"));
+        test.until(&format!("repair {count}"), || test.has_address(primary)).await;
+    }
+    test.until("a line in the log", || {
+        tail(test.routers[primary].log(), 9).contains("adding it again")
+    })
+    .await;
+    test.settles_on(primary).await;
+    for (node, expected) in [(primary, 1.0), (test.replica(), 0.0)] {
+        let probe = || async {
+            let value = metric(&test.cluster, node, "hathi_holds_floating_address", "").await?;
+            if value == expected { Ok(()) } else { Err(value.to_string()) }
+        };
+        test.wait("the metric of the holder", probe).await;
+    }
+    let (_, said) = test.cluster.run_ctl(primary, "pause").await;
+    assert!(
+        said.contains(&format!("the floating address {address} is removed within 30 s")),
+        "{said}"
+    );
+    test.ctl("resume --wait").await;
+    test.ready().await;
+}
+
 async fn switchover_and_dead_machine(network: Arc<Network>, address: IpAddr) {
     let mut test = FloatingTest::start(network, address, json!({})).await;
     test.list_shows(&test.cluster.nodes[test.primary].name).await;
@@ -325,6 +353,8 @@ async fn switchover_and_dead_machine(network: Arc<Network>, address: IpAddr) {
         "{}",
         test.report()
     );
+    a_removed_address_comes_back(&mut test).await;
+
     let (idle, next) = (test.session().await, test.replica());
     test.switch_over(next).await;
     test.until("the idle session is told of its end", || idle.client.is_closed()).await;
@@ -346,9 +376,13 @@ async fn switchover_and_dead_machine(network: Arc<Network>, address: IpAddr) {
     test.end().await;
 }
 
-#[test]
-fn the_address_follows_the_primary() {
-    on_machines(3, |network| switchover_and_dead_machine(network, ADDRESS));
+mod quick {
+    use super::*;
+
+    #[test]
+    fn the_address_follows_the_primary() {
+        on_machines(3, |network| switchover_and_dead_machine(network, ADDRESS));
+    }
 }
 
 #[test]
@@ -516,40 +550,6 @@ fn maintenance_moves_no_address_and_drops_no_session() {
         test.settles_on(next).await;
         test.end().await;
     });
-}
-
-#[test]
-fn a_removed_address_comes_back() {
-    for (address, bits) in [(ADDRESS, 32), (ADDRESS_V6, 128)] {
-        on_machines(3, move |network| async move {
-            network.add_ipv6();
-            let mut test = FloatingTest::start(network.clone(), address, json!({})).await;
-            let primary = test.primary;
-            for count in 1..=3 {
-                network.machine(primary).ip(&format!("addr del {address}/{bits} dev eth0"));
-                test.until(&format!("repair {count}"), || test.has_address(primary)).await;
-            }
-            test.until("a line in the log", || {
-                tail(test.routers[primary].log(), 9).contains("adding it again")
-            })
-            .await;
-            test.settles_on(primary).await;
-            for (node, expected) in [(primary, 1.0), (test.replica(), 0.0)] {
-                let probe = || async {
-                    let value =
-                        metric(&test.cluster, node, "hathi_holds_floating_address", "").await?;
-                    if value == expected { Ok(()) } else { Err(value.to_string()) }
-                };
-                test.wait("the metric of the holder", probe).await;
-            }
-            let (_, said) = test.cluster.run_ctl(primary, "pause").await;
-            assert!(
-                said.contains(&format!("the floating address {address} is removed within 30 s")),
-                "{said}"
-            );
-            test.end().await;
-        });
-    }
 }
 
 /// The stranger's machine then joins, and gets it too.

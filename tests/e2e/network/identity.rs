@@ -2,6 +2,7 @@
 
 use super::network_test::{NetworkTest, not_strict};
 use super::{ETCD, on_machines};
+use crate::shared::{Expected, steps};
 use hathi_test_support::network::{Traffic, pair};
 use hathi_test_support::{Cluster, osuser, sql};
 use serde_json::json;
@@ -107,21 +108,14 @@ impl Drop for Container {
 }
 
 /// First the agent keeps the container out, and then its server alone.
-#[test]
-fn a_second_container_waits_for_the_data_directory() {
-    on_machines(3, |network| async move {
-        let mut test = NetworkTest::start(network, json!({"fast_failover": "off"})).await;
-        let primary = test.primary;
-        let postmaster = test.cluster.nodes[primary].postmaster();
-        Container::start(&test.cluster, primary, "first").waits(&test.cluster).await;
-        test.cluster.kill_agent(primary);
-        Container::start(&test.cluster, primary, "second").waits(&test.cluster).await;
+async fn a_second_container_waits_for_the_data_directory(test: &mut NetworkTest) -> Expected {
+    let primary = test.primary;
+    Container::start(&test.cluster, primary, "first").waits(&test.cluster).await;
+    test.cluster.kill_agent(primary);
+    Container::start(&test.cluster, primary, "second").waits(&test.cluster).await;
 
-        test.cluster.start_agent(primary);
-        test.led_by(primary).await;
-        assert_eq!(test.cluster.nodes[primary].postmaster(), postmaster, "the same server");
-        test.end(&[]).await;
-    });
+    test.cluster.start_agent(primary);
+    Expected::CALM
 }
 
 /// A directory that is mounted over another one as long as this value lives.
@@ -174,25 +168,28 @@ async fn switch_over(test: &mut NetworkTest, to: usize, name: &str) {
 }
 
 /// A server of another container has written its control file last, as it may where the file system has no locks.
-#[test]
-fn a_primary_with_an_old_control_file_does_not_start_in_place() {
-    on_machines(3, |network| async move {
-        let mut test = NetworkTest::start(network, json!({})).await;
-        let (node, other) = (test.primary, test.replica());
-        let control = test.cluster.nodes[node].data().join("global/pg_control");
-        sql::query(test.cluster.nodes[node].pg(), "CHECKPOINT").await.expect("a checkpoint");
-        let old = fs::read(&control).expect("the control file");
-        for to in [other, node] {
-            let name = test.cluster.nodes[to].name.clone();
-            switch_over(&mut test, to, &name).await;
-        }
-        sql::query(test.cluster.nodes[node].pg(), "CHECKPOINT").await.expect("a checkpoint");
-        fs::write(&control, old).expect("the control file");
-        let crash = Instant::now();
-        test.cluster.kill_postmaster(node);
-        test.cluster.logged(node, "released leader key: my WAL is on timeline 3").await;
-        let (new, _) = test.another_writes(node, crash).await;
-        test.led_by(new).await;
-        test.end(&[]).await;
-    });
+async fn a_primary_with_an_old_control_file_does_not_start_in_place(
+    test: &mut NetworkTest,
+) -> Expected {
+    let (node, other) = (test.primary, test.replica());
+    let control = test.cluster.nodes[node].data().join("global/pg_control");
+    sql::query(test.cluster.nodes[node].pg(), "CHECKPOINT").await.expect("a checkpoint");
+    let old = fs::read(&control).expect("the control file");
+    for to in [other, node] {
+        let name = test.cluster.nodes[to].name.clone();
+        switch_over(test, to, &name).await;
+    }
+    sql::query(test.cluster.nodes[node].pg(), "CHECKPOINT").await.expect("a checkpoint");
+    fs::write(&control, old).expect("the control file");
+    let (crash, timeline) = (Instant::now(), test.writers.last().expect("a row").timeline);
+    test.cluster.kill_postmaster(node);
+    let line = format!("released leader key: my WAL is on timeline {timeline}");
+    test.cluster.logged(node, &line).await;
+    test.another_writes(node, crash).await;
+    Expected::new_leaders(3)
+}
+
+steps! {
+    quick: a_second_container_waits_for_the_data_directory;
+    full: a_primary_with_an_old_control_file_does_not_start_in_place;
 }

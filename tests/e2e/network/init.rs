@@ -1,21 +1,40 @@
-//! The promises of a cluster that `hathi init` has made. The first test is the pattern for new tests of failures.
+//! The promises of a cluster that `hathi init` has made. The first two tests are the patterns for new tests of failures:
+//! a step, and a test with a cluster of its own.
 
+use super::fast_failover::outlives_its_primary;
 use super::network_test::{NetworkTest, options};
 use super::on_machines;
-use hathi_test_support::{ClusterOptions, Store, sql};
+use crate::shared::{Expected, steps};
+use hathi_test_support::{Cluster, ClusterOptions, Store, sql};
 use serde_json::json;
 use std::time::Instant;
 
 /// The client on the unplugged machine goes on writing, and gets no acknowledgement for a row that the successor lacks.
+async fn an_unplugged_primary_costs_no_row(test: &mut NetworkTest) -> Expected {
+    let (old, cut) = (test.primary, Instant::now());
+    test.network.unplug(old);
+    test.another_writes(old, cut).await;
+    test.network.plug(old);
+    Expected::NEW_LEADER
+}
+
+/// A cluster that has grown is as quick as one whose members were named at once.
 #[test]
-fn an_unplugged_primary_costs_no_row() {
+fn one_machine_that_two_others_join_fails_over_fast() {
     on_machines(3, |network| async move {
-        let mut test = NetworkTest::start(network, json!({})).await;
-        let (old, cut) = (test.primary, Instant::now());
-        test.network.unplug(old);
-        let (new, _) = test.another_writes(old, cut).await;
-        test.network.plug(old);
-        test.led_by(new).await;
+        let options = ClusterOptions { nodes: 1, ..options(&network, Store::Raft) };
+        let mut cluster = Cluster::start(options).await;
+        for _ in 0..2 {
+            cluster.join_node(0);
+            cluster.healthy().await;
+        }
+        let mut test = NetworkTest::of(network, cluster).await;
+        let all_vote = || async {
+            let (_, said) = test.cluster.run_ctl(0, "dcs status").await;
+            if said.contains("3 of 3 voters answer") { Ok(()) } else { Err(said) }
+        };
+        test.cluster.wait("the new members vote", all_vote).await;
+        outlives_its_primary(&mut test).await;
         test.end(&[]).await;
     });
 }
@@ -79,4 +98,8 @@ fn joins_and_removals_adjust_the_node_count() {
         commits_wait_for(&test, 1).await;
         test.end(&[]).await;
     });
+}
+
+steps! {
+    full: an_unplugged_primary_costs_no_row;
 }

@@ -1,8 +1,10 @@
 //! The same faults in every mode, one after the other on one cluster: the primary is cut from everything, its
 //! whole machine is frozen past the lease, it is killed, and wall clocks jump. Where a mode guarantees that
-//! no acknowledged row is lost, none may be.
+//! no acknowledged row is lost, none may be. One DCS is enough for each mode: the other scenarios test the
+//! differences between them.
 
-use super::network_test::{NetworkTest, PAST_THE_LEASE, options};
+use crate::network::network_test::{NetworkTest, PAST_THE_LEASE, options};
+use crate::network::{ETCD, on_machines};
 use hathi_test_support::chaos::Mode;
 use hathi_test_support::check::Loss;
 use hathi_test_support::network::Traffic;
@@ -17,18 +19,21 @@ const HOUR: i64 = 3600;
 const MAX_WRITE_GAP: Duration = Duration::from_secs(8);
 
 /// Proves INV-2, INV-6, INV-12.
-pub async fn faults_in_synchronous_mode(network: Arc<Network>, store: Store) {
-    faults_in_turn(network, store, Mode::Sync).await;
+#[test]
+fn faults_in_synchronous_mode() {
+    on_machines(3, |network| faults_in_turn(network, Store::Raft, Mode::Sync));
 }
 
 /// Proves INV-2 and INV-7 behind real cuts, quorum commit.
-pub async fn faults_in_quorum_mode(network: Arc<Network>, store: Store) {
-    faults_in_turn(network, store, Mode::Quorum).await;
+#[test]
+fn faults_in_quorum_mode() {
+    on_machines(3, |network| faults_in_turn(network, ETCD, Mode::Quorum));
 }
 
 /// Proves INV-2: while the members promise, the primary continues without the DCS. Without their promises it stops.
-pub async fn faults_in_failsafe_mode(network: Arc<Network>, store: Store) {
-    faults_in_turn(network, store, Mode::Failsafe).await;
+#[test]
+fn faults_in_failsafe_mode() {
+    on_machines(3, |network| faults_in_turn(network, ETCD, Mode::Failsafe));
 }
 
 async fn faults_in_turn(network: Arc<Network>, store: Store, mode: Mode) {
@@ -80,8 +85,13 @@ async fn faults_in_turn(network: Arc<Network>, store: Store, mode: Mode) {
 /// Afterwards everything is as before.
 ///
 /// Proves INV-2.
-pub async fn faults_in_pause(network: Arc<Network>, store: Store) {
-    let mut test = begin(network, store, Mode::Async.dcs()).await;
+#[test]
+fn faults_in_pause() {
+    on_machines(3, pause_through_faults);
+}
+
+async fn pause_through_faults(network: Arc<Network>) {
+    let mut test = begin(network, Store::Raft, Mode::Async.dcs()).await;
     let primary = test.primary;
     paused(&test, true).await;
 

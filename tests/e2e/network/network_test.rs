@@ -3,7 +3,7 @@
 use hathi_test_support::check::{self, Loss};
 use hathi_test_support::fast_failover::looks_ready;
 use hathi_test_support::{Agent, Cluster, ClusterOptions, Network, Store, Writers, sql, yaml};
-use serde_json::Value;
+use serde_json::{Value, json};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -13,8 +13,8 @@ pub const TTL: Duration = Duration::from_secs(yaml::INIT_TTL as u64);
 pub const PAST_THE_LEASE: Duration = Duration::from_secs(yaml::INIT_TTL as u64 + 6);
 
 /// Settings for a test in which the successor has no standby. By default three members are strict, and it would wait.
-pub fn not_strict() -> serde_json::Value {
-    serde_json::json!({"synchronous_mode_strict": false})
+pub fn not_strict() -> Value {
+    json!({"synchronous_mode_strict": false})
 }
 
 pub struct NetworkTest {
@@ -85,6 +85,43 @@ impl NetworkTest {
 
     pub fn other_replica(&self) -> usize {
         (self.primary + 2) % self.cluster.nodes.len()
+    }
+
+    pub fn standbys(&self) -> Vec<usize> {
+        (0..self.cluster.nodes.len()).filter(|node| *node != self.primary).collect()
+    }
+
+    /// Waits until the cluster is ready for the next fault, under whichever member leads now.
+    pub async fn recovers(&mut self) {
+        self.primary = self.ready().await;
+        assert_eq!(self.writes(Instant::now()).await, self.primary, "{}", self.cluster.report());
+    }
+
+    /// Changes the dynamic configuration, and waits until each member has applied that and the cluster is ready.
+    pub async fn configure(&self, mut change: Value) {
+        // Few keys show anywhere that a member has read them, so a parameter goes with them.
+        let mark = self.writers.last().expect("a row").id.to_string();
+        yaml::merge(&mut change, &json!({"postgresql": {"parameters": {"test.change": mark}}}));
+        let answer = self.cluster.send(self.primary, "PATCH", "/config", change).await;
+        assert_eq!(answer.as_ref().map(|answer| answer.status), Ok(200), "{answer:?}");
+        for node in 0..self.cluster.nodes.len() {
+            self.shows(node, "SELECT current_setting('test.change', true)", &mark).await;
+        }
+        assert_eq!(self.ready().await, self.primary, "{}", self.cluster.report());
+        self.writes(Instant::now()).await;
+    }
+
+    pub async fn execute(&self, node: usize, statement: &str) {
+        sql::query(self.cluster.nodes[node].pg(), statement).await.expect(statement);
+    }
+
+    /// Waits until a query on this node returns `expected`.
+    pub async fn shows(&self, node: usize, query: &str, expected: &str) {
+        let probe = || async {
+            let value = sql::value(self.cluster.nodes[node].pg(), query).await?;
+            if value == expected { Ok(()) } else { Err(value) }
+        };
+        self.cluster.wait(query, probe).await;
     }
 
     /// Waits for a row that was sent after `after`; returns the node that accepted it.

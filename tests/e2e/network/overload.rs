@@ -3,9 +3,9 @@
 //! All the time, pgbench asks for ten times what the server can take, and one spread checkpoint follows the other.
 //! Each round adds a burden, and under it a short stall of some part of a node.
 
-use super::fast_failover::execute;
-use super::network_test::{NetworkTest, options};
-use super::on_machines;
+use crate::network::chaos::number;
+use crate::network::network_test::{NetworkTest, options};
+use crate::network::on_machines;
 use hathi_test_support::fast_failover::metric;
 use hathi_test_support::network::{PG_PORT, Traffic};
 use hathi_test_support::process::signal_pid;
@@ -151,7 +151,7 @@ async fn assert_unmoved(test: &NetworkTest, timeline: u32, postmaster: Option<u3
 #[test]
 fn overload_moves_nothing() {
     const LOAD: &str = "-n -c 40 -b tpcb-like -b simple-update@9";
-    let lasts = Duration::from_secs(60 * super::chaos::number("CHAOS_MINUTES").unwrap_or(5));
+    let lasts = Duration::from_secs(60 * number("CHAOS_MINUTES").unwrap_or(5));
     on_machines(3, |network| async move {
         let dcs = json!({"postgresql": {"parameters": {"checkpoint_timeout": "30s"}}});
         let local = json!({"postgresql": {"parameters": {"shared_buffers": "64MB"}}});
@@ -164,7 +164,7 @@ fn overload_moves_nothing() {
         let postmaster = test.cluster.nodes[test.primary].postmaster();
 
         run_pgbench(&test, "-i -I dtGvp").await;
-        execute(&test, test.primary, "CHECKPOINT").await;
+        test.execute(test.primary, "CHECKPOINT").await;
         let said = run_pgbench(&test, &format!("{LOAD} -T 10")).await;
         let rate = said.lines().find_map(|line| line.strip_prefix("tps = ")?.split(' ').next());
         let rate: f64 = rate.and_then(|rate| rate.parse().ok()).expect(&said);

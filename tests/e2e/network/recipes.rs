@@ -1,7 +1,7 @@
 //! The two recipes of docs/clients.md, with the statements of that page, under a thousand interrupted commits.
 
-use super::network_test::options;
-use super::on_machines;
+use crate::network::network_test::options;
+use crate::network::on_machines;
 use hathi_test_support::fast_failover::looks_ready;
 use hathi_test_support::network::Traffic;
 use hathi_test_support::sql::{self, Session};

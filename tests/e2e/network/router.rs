@@ -1,6 +1,7 @@
 //! `hathi route` behind cut links.
 
 use super::network_test::options;
+use super::on_machines;
 use hathi_test_support::fast_failover::looks_ready;
 use hathi_test_support::haproxy::{self, WRITES};
 use hathi_test_support::network::Traffic;
@@ -21,8 +22,14 @@ const PAST_THE_LAST_REPORT: Duration = Duration::from_secs(15);
 /// The router does not hear of a switchover. HAProxy's own checks find the new primary, and the router undoes nothing,
 /// although it believes for some seconds in the old one. When the link is back, it knows the new one,
 /// and leads PgBouncer there.
-pub async fn a_router_cut_from_the_cluster(network: Arc<Network>, store: Store) {
-    let cluster = Cluster::start(ClusterOptions { nodes: 3, ..options(&network, store) }).await;
+#[test]
+fn a_router_cut_from_the_cluster() {
+    on_machines(5, cut_router);
+}
+
+async fn cut_router(network: Arc<Network>) {
+    let cluster =
+        Cluster::start(ClusterOptions { nodes: 3, ..options(&network, Store::Raft) }).await;
     let haproxy = Haproxy::start(&HaproxyOptions {
         // `inter` also limits the TLS handshake of a check, which takes over half a second beside other tests.
         checks: "inter 2s fall 3 rise 1 check-ssl verify none",

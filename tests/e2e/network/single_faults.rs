@@ -2,9 +2,11 @@
 
 use super::network_test::NetworkTest;
 use super::on_machines;
+use super::stalled_commits::hang_server;
+use crate::shared::{Expected, steps};
 use hathi_test_support::network::{Traffic, pair};
-use hathi_test_support::process::{pause_pid, signal_pid};
-use hathi_test_support::sql;
+use hathi_test_support::process::signal_pid;
+use hathi_test_support::{sql, yaml};
 use rustix::process::Signal;
 use serde_json::json;
 use std::time::{Duration, Instant};
@@ -17,19 +19,15 @@ async fn assert_primary_stayed(test: &NetworkTest, postmaster: Option<u32>) {
     assert_eq!(now, (test.primary, 1, postmaster), "{}", test.cluster.report());
 }
 
-/// `primary_start_timeout` wins over fast failover, and is less than the ttl.
+/// Without fast failover, and with a `primary_start_timeout` that is less than the ttl.
 #[test]
 fn a_hung_primary_is_replaced_after_the_ttl() {
     on_machines(3, |network| async move {
-        let dcs =
-            json!({"ttl": 12, "loop_wait": 2, "retry_timeout": 4, "primary_start_timeout": 1});
+        let mut dcs = json!({"ttl": 12, "loop_wait": 2, "retry_timeout": 4});
+        yaml::merge(&mut dcs, &json!({"fast_failover": "off", "primary_start_timeout": 1}));
         let mut test = NetworkTest::start(network, dcs).await;
         let (old, hung) = (test.primary, Instant::now());
-        let postmaster = test.cluster.nodes[old].postmaster().expect("a postmaster");
-        pause_pid(postmaster);
-        for child in hathi_process::children(postmaster.cast_signed()) {
-            hathi_process::kill(child, Signal::STOP);
-        }
+        hang_server(&test);
         let checks = || async {
             let primary = test.cluster.get(old, "/primary").await?.status;
             let leader = test.cluster.get(old, "/leader").await?.status;
@@ -47,7 +45,8 @@ fn a_hung_primary_is_replaced_after_the_ttl() {
     });
 }
 
-/// The server answers, and neither its checkpoint nor its fast stop can end.
+/// The server answers, and neither its checkpoint nor its fast stop can end. The stop gets ten seconds, which is more
+/// than a step may cost.
 #[test]
 fn a_failover_does_not_wait_for_a_stopped_checkpointer() {
     on_machines(3, |network| async move {
@@ -88,18 +87,13 @@ fn no_single_link_stops_the_primary() {
 }
 
 /// The primary misses the pings of the standby that led the store.
-#[test]
-fn the_primary_reports_a_dead_leader_of_the_store() {
-    on_machines(3, |network| async move {
-        let mut test = NetworkTest::start(network, json!({})).await;
-        let postmaster = test.cluster.nodes[test.primary].postmaster();
-        let standby = test.cluster.store_leader_beside(test.primary).await;
-        test.cluster.power_off(standby);
-        test.cluster.logged(test.primary, "the store's leader is reported as silent").await;
-        assert_primary_stayed(&test, postmaster).await;
-        test.cluster.power_on(standby);
-        test.end(&[]).await;
-    });
+async fn the_primary_reports_a_dead_leader_of_the_store(test: &mut NetworkTest) -> Expected {
+    let standby = test.cluster.store_leader_beside(test.primary).await;
+    test.cluster.power_off(standby);
+    test.cluster.logged(test.primary, "the store's leader is reported as silent").await;
+    assert_eq!(test.writes(Instant::now()).await, test.primary, "{}", test.cluster.report());
+    test.cluster.power_on(standby);
+    Expected::CALM
 }
 
 /// The lease is shorter than the store's usual election.
@@ -117,4 +111,8 @@ fn the_death_of_the_stores_leader_does_not_stop_the_primary() {
         test.cluster.power_on(standby);
         test.end(&[]).await;
     });
+}
+
+steps! {
+    quick: the_primary_reports_a_dead_leader_of_the_store;
 }
