@@ -110,7 +110,10 @@ pub async fn watch_standbys(
         // If any member is heard, it is more likely that this machine is busy, or that one machine has died: a
         // synchronous standby that led the DCS.
         let reached_by = heartbeats.heard_since(silent_since);
-        let is_cut_off = silence_ms >= ROUNDS * round_ms && reached_by.is_empty();
+        let is_unheard = silence_ms >= ROUNDS * round_ms && reached_by.is_empty();
+        // A member that is heard again may follow a successor. Only its pings, or the rewrite, show that it does not.
+        let is_cut_off =
+            is_unheard || isolation.rounds > 0 && silence_ms > SILENT_ROUNDS * round_ms;
         let is_alone = heartbeats.state.lock().standby_watch.are_all_missed();
         isolation.note_round(ports, is_cut_off, is_alone);
         // A disk that hangs may take the DCS with it, so the revocation cannot be seen here. The pings announce it.
