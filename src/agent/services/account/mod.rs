@@ -147,7 +147,9 @@ impl Account {
     /// True if the local server is a primary whose commits end. `awaited`: the position that the standbys have to confirm.
     async fn do_commits_pass(&self, snapshot: &Snapshot, awaited: &mut Option<Lsn>) -> bool {
         let postgres = &self.parts.postgres;
-        if postgres.server.is_busy() || snapshot.heartbeats.is_stalled() {
+        // The agent's own session passes a lock-out, and no client's does.
+        let is_closed = postgres.server.is_busy() || postgres.config_files.is_locked_out();
+        if is_closed || snapshot.heartbeats.is_stalled() {
             return false;
         }
         let sample = postgres.monitor.sample_wal(Deadline::in_ms(1_000)).await;

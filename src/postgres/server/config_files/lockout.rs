@@ -62,7 +62,8 @@ impl ConfigFiles {
         }
     }
 
-    fn is_locked_out(&self) -> bool {
+    /// True while [`Self::lock_out_clients`] is in force.
+    pub fn is_locked_out(&self) -> bool {
         self.has_client_lockout.load(Ordering::Acquire)
     }
 }
