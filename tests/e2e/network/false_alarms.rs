@@ -30,7 +30,7 @@ async fn a_rolling_restart_and_a_switchover_raise_no_problem(test: &mut NetworkT
         std::future::ready(if raised.is_empty() { Ok(()) } else { Err(format!("{raised:#?}")) })
     });
     is_quiet.await.unwrap_or_else(|why| panic!("{why}\n{}", test.cluster.report()));
-    Expected::new_leaders(2)
+    Expected::NEW_LEADER
 }
 
 steps! {
