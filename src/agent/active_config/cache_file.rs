@@ -3,6 +3,7 @@
 use super::{ActiveConfig, ActiveState};
 use hathi_config::Local;
 use hathi_model::settings::ConfigSource;
+use hathi_model::status::LoopStatus;
 use hathi_postgres::data_dir::agent_files::{CLIENTS_FILE, DYNAMIC_CONFIG_FILE};
 use hathi_postgres::data_dir::atomic_files::replace_if_changed;
 use hathi_postgres::data_dir::cluster_notes::{ClientsNote, write_note};
@@ -44,8 +45,14 @@ pub fn document_at_start(local: &Local) -> (Map<String, Value>, Option<PathBuf>)
 
 impl ActiveConfig {
     /// Writes the cache file beside the caller, if it is outdated. The disk must not delay the HA loop.
-    pub fn update_cache(self: Arc<Self>, has_task: bool) {
-        let mut state = self.state.lock();
+    pub fn update_cache(self: Arc<Self>, status: &LoopStatus) {
+        let (mut state, has_task) = (self.state.lock(), status.task.is_some());
+        let cluster_id = status.view.as_ref().and_then(|(view, _)| view.system_id());
+        // The data of another cluster keep their own configuration.
+        if cluster_id.zip(status.postgres.system_id.as_ref()).is_some_and(|(it, own)| it != *own) {
+            state.cached = None;
+            return;
+        }
         // A copy, a rewind or a restore replaces the file, and the next backup must have the present one.
         if std::mem::replace(&mut state.had_task, has_task) && !has_task {
             state.cached = None;

@@ -344,7 +344,7 @@ impl Publish for Publisher {
         self.log_warnings(&status.reasons);
         self.status_log.write(&status.line, &status.reasons);
         if let Some(configuration) = self.configuration.lock().upgrade() {
-            configuration.update_cache(status.task.is_some());
+            configuration.update_cache(&status);
         }
     }
 

@@ -472,6 +472,10 @@ impl Cluster {
         self.plain_environment(&mut command);
         // All child processes inherit this. It identifies a node's guard, too.
         command.env("HATHI_TEST_NODE", &node.dir);
+        if self.options.has_backups {
+            // All machines of all tests share /tmp.
+            command.env("PGBACKREST_LOCK_PATH", node.dir.join("locks"));
+        }
         command
     }
 
