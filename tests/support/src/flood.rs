@@ -22,11 +22,8 @@ impl Flood {
     /// Floods the REST APIs, and the ports of the embedded store: with silence, with requests whose answers are never
     /// read, with changes, and with the beginning of a TLS record.
     pub fn start(cluster: &Cluster) -> Self {
-        let store_port = |node: &crate::cluster::Node| {
-            let file: serde_json::Value =
-                serde_json::from_slice(&std::fs::read(node.yaml()).ok()?).ok()?;
-            file["raft"]["self_addr"].as_str()?.parse().ok()
-        };
+        let store_port =
+            |node: &crate::cluster::Node| node.file()["raft"]["self_addr"].as_str()?.parse().ok();
         let apis: Vec<SocketAddr> = cluster.nodes.iter().map(|node| node.rest()).collect();
         let stores: Vec<SocketAddr> = cluster.nodes.iter().filter_map(store_port).collect();
         let query: String = (0..1500).map(|n| format!("{n}&")).collect();
