@@ -1,13 +1,13 @@
 //! Reactions to bad input: one clear line that names the problem, its place and the remedy; a non-zero exit;
 //! and nothing is changed.
 
-use super::options;
+use crate::blackbox::options;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use hathi_test_support::process::{Process, none_belongs_to};
 use hathi_test_support::wait::PATIENCE;
 use hathi_test_support::yaml::SCOPE;
-use hathi_test_support::{Cluster, Store, Writers, ports};
+use hathi_test_support::{Cluster, Store, Writers, ports, yaml};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::net::TcpListener;
@@ -18,8 +18,9 @@ use std::time::{Duration, Instant};
 async fn node(change: Value) -> Cluster {
     let mut options = options(Store::Raft);
     options.nodes = 1;
-    options.local = change;
-    Cluster::prepare(options).await
+    let cluster = Cluster::prepare(options).await;
+    cluster.change_file(0, |file| yaml::merge(file, &change));
+    cluster
 }
 
 /// Every file below `dir` with its size, except for the log that this test itself writes.
@@ -139,7 +140,7 @@ async fn missing_postgresql() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_pg_hba_that_locks_the_agent_out() {
     let hba = json!(["host all all 10.0.0.0/24 scram-sha-256"]);
-    let mut cluster = node(json!({"postgresql": {"pg_hba": hba}})).await;
+    let mut cluster = node(json!({"postgresql": {"pg_hba": hba, "pg_hba_members": null}})).await;
     refused(&mut cluster, &["postgresql.pg_hba", "add: host postgres", "127.0.0.1/32"]).await;
 }
 
@@ -162,60 +163,61 @@ async fn the_stores_port_in_use() {
     refused(&mut cluster, &["raft", &listen, "in use"]).await;
 }
 
-/// An agent does not join, start or change the data directory of another cluster. An agent with the name and
-/// the address of the leader ends before it changes the leader lock.
-#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn the_data_directory_of_another_cluster() {
-    let mut one_node = options(Store::Raft);
-    one_node.nodes = 1;
-    let mut theirs = Cluster::start(one_node).await;
-    let status = theirs.stop_agent(0).await;
-    assert!(status.success(), "{status}\n{}", theirs.report());
+mod full {
+    use super::*;
 
-    let mut ours = Cluster::start(options(Store::Etcd { members: 1 })).await;
-    let leader = ours.leader().await.expect("the leader of a healthy cluster");
-    let writers = Writers::start(&ours).await;
-    let replica = (leader + 1) % 3;
-    let _ = ours.stop_agent(replica).await;
-    let file = ours.nodes[replica].yaml();
-    let text = std::fs::read_to_string(&file).expect("the node's file");
-    let mut whole: Value = serde_json::from_str(&text).expect("JSON");
-    whole["postgresql"]["data_dir"] = json!(theirs.nodes[0].data());
-    std::fs::write(&file, whole.to_string()).expect("the node's file");
+    /// An agent does not join, start or change the data directory of another cluster. An agent with the name and
+    /// the address of the leader ends before it changes the leader lock.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+    async fn the_data_directory_of_another_cluster() {
+        let mut one_node = options(Store::Raft);
+        one_node.nodes = 1;
+        let mut theirs = Cluster::start(one_node).await;
+        let status = theirs.stop_agent(0).await;
+        assert!(status.success(), "{status}\n{}", theirs.report());
 
-    let before = files(&theirs.nodes[0].data());
-    ours.start_agent(replica);
-    let status = ours.await_end(replica).await;
-    assert!(!status.success(), "{status}");
-    let log = std::fs::read_to_string(ours.nodes[replica].log()).expect("the log");
-    let last = log.lines().last().unwrap_or_default();
-    assert!(last.contains("system identifier") || last.contains("system ID"), "{log}");
-    assert_eq!(files(&theirs.nodes[0].data()), before, "the other cluster's data was touched");
+        let mut ours = Cluster::start(options(Store::Etcd { members: 1 })).await;
+        let leader = ours.leader().await.expect("the leader of a healthy cluster");
+        let writers = Writers::start(&ours).await;
+        let replica = (leader + 1) % 3;
+        let _ = ours.stop_agent(replica).await;
+        ours.change_file(replica, |file| {
+            file["postgresql"]["data_dir"] = json!(theirs.nodes[0].data())
+        });
 
-    // The leader's file on another machine: only the addresses and the data directory were changed.
-    let text = std::fs::read_to_string(ours.nodes[leader].yaml()).expect("the leader's file");
-    let mut copied: Value = serde_json::from_str(&text).expect("JSON");
-    copied["restapi"]["listen"] = whole["restapi"]["listen"].clone();
-    copied["postgresql"]["listen"] = whole["postgresql"]["listen"].clone();
-    copied["postgresql"]["data_dir"] = json!(ours.nodes[replica].dir.join("copied"));
-    std::fs::write(&file, copied.to_string()).expect("the node's file");
-    let holder = |cluster: &Cluster| {
-        cluster.etcd.as_ref().and_then(|etcd| etcd.value(&format!("/service/{SCOPE}/leader")))
-    };
-    let name = ours.nodes[leader].name.clone();
-    ours.start_agent(replica);
-    let started = Instant::now();
-    while ours.agent_running(replica) {
-        assert!(started.elapsed() < PATIENCE, "it goes on\n{}", ours.report());
-        assert_eq!(holder(&ours).as_ref(), Some(&name), "the key moved");
-        tokio::time::sleep(Duration::from_millis(20)).await;
+        let before = files(&theirs.nodes[0].data());
+        ours.start_agent(replica);
+        let status = ours.await_end(replica).await;
+        assert!(!status.success(), "{status}");
+        let log = std::fs::read_to_string(ours.nodes[replica].log()).expect("the log");
+        let last = log.lines().last().unwrap_or_default();
+        assert!(last.contains("system identifier") || last.contains("system ID"), "{log}");
+        assert_eq!(files(&theirs.nodes[0].data()), before, "the other cluster's data was touched");
+
+        // The leader's file on another machine: only the addresses and the data directory were changed.
+        let [mut copied, whole] = [leader, replica].map(|i| ours.nodes[i].file());
+        copied["restapi"]["listen"] = whole["restapi"]["listen"].clone();
+        copied["postgresql"]["listen"] = whole["postgresql"]["listen"].clone();
+        copied["postgresql"]["data_dir"] = json!(ours.nodes[replica].dir.join("copied"));
+        ours.change_file(replica, |file| *file = copied);
+        let holder = |cluster: &Cluster| {
+            cluster.etcd.as_ref().and_then(|etcd| etcd.value(&format!("/service/{SCOPE}/leader")))
+        };
+        let name = ours.nodes[leader].name.clone();
+        ours.start_agent(replica);
+        let started = Instant::now();
+        while ours.agent_running(replica) {
+            assert!(started.elapsed() < PATIENCE, "it goes on\n{}", ours.report());
+            assert_eq!(holder(&ours).as_ref(), Some(&name), "the key moved");
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+        assert!(!ours.await_end(replica).await.success());
+        let log = std::fs::read_to_string(ours.nodes[replica].log()).expect("the log");
+        let last = log.lines().last().unwrap_or_default();
+        assert!(last.contains(&name) && last.contains("another name"), "{log}");
+        assert_eq!(holder(&ours), Some(name));
+        writers.accepts_after(Instant::now()).await.expect("ours serves on");
     }
-    assert!(!ours.await_end(replica).await.success());
-    let log = std::fs::read_to_string(ours.nodes[replica].log()).expect("the log");
-    let last = log.lines().last().unwrap_or_default();
-    assert!(last.contains(&name) && last.contains("another name"), "{log}");
-    assert_eq!(holder(&ours), Some(name));
-    writers.accepts_after(Instant::now()).await.expect("ours serves on");
 }
 
 /// The power has failed when the beginning of the node's file was overwritten. In a Pod the agent outlasts

@@ -81,16 +81,11 @@ impl Runbook {
         Self::parse(&std::fs::read_to_string(file).expect(page))
     }
 
-    /// Opens a page whose commands are divided among several tests. `each_command_has_a_test` looks for forgotten ones.
+    /// Opens a page whose commands are divided among several tests.
     pub(super) fn shared(page: &str) -> Self {
         let mut page = Self::open(page);
         page.unused.clear();
         page
-    }
-
-    /// Returns the headings that have commands, and gives up the duty to run them.
-    pub(super) fn into_headings(mut self) -> BTreeSet<String> {
-        std::mem::take(&mut self.unused)
     }
 
     pub(super) fn parse(text: &str) -> Self {
@@ -146,19 +141,23 @@ impl Drop for Runbook {
     }
 }
 
-#[test]
-fn shown_output_may_differ_in_numbers_and_layout_only() {
-    let table = "+----+\n| node1 | Leader |\n| node2 | Replica |\n";
-    for (shown, printed, is_same) in [
-        (table, "| db22 |  Replica |\n+--+\n| db1 | Leader |\n", true),
-        (table, "| node1 | Leader |\n| node2 | Standby |\n", false),
-        (table, "| node1 | Leader |\n", false),
-        ("done in 3 s\n", "done in 0.5 s\nand more\n", false),
-        ("...\ndone in 3 s\n", "first\ndone in 0.5 s\n", true),
-        ("wrote ... for you\n", "wrote /a/file for you\n", true),
-        ("wrote ... for you\n", "wrote /a/file for me\n", false),
-    ] {
-        let mut page = Runbook::parse(&format!("# A\n```sh\nls\n```\n\n```text\n{shown}```\n"));
-        assert_eq!(page.blocks("A")[0].check(printed).is_ok(), is_same, "{shown}{printed}");
+mod quick {
+    use super::*;
+
+    #[test]
+    fn shown_output_may_differ_in_numbers_and_layout_only() {
+        let table = "+----+\n| node1 | Leader |\n| node2 | Replica |\n";
+        for (shown, printed, is_same) in [
+            (table, "| db22 |  Replica |\n+--+\n| db1 | Leader |\n", true),
+            (table, "| node1 | Leader |\n| node2 | Standby |\n", false),
+            (table, "| node1 | Leader |\n", false),
+            ("done in 3 s\n", "done in 0.5 s\nand more\n", false),
+            ("...\ndone in 3 s\n", "first\ndone in 0.5 s\n", true),
+            ("wrote ... for you\n", "wrote /a/file for you\n", true),
+            ("wrote ... for you\n", "wrote /a/file for me\n", false),
+        ] {
+            let mut page = Runbook::parse(&format!("# A\n```sh\nls\n```\n\n```text\n{shown}```\n"));
+            assert_eq!(page.blocks("A")[0].check(printed).is_ok(), is_same, "{shown}{printed}");
+        }
     }
 }

@@ -1,6 +1,6 @@
 //! What the cluster tells of the sessions of its clients.
 
-use super::problems::{reports, two_nodes};
+use super::problems::{ready, reports, two_nodes};
 use hathi_test_support::sql;
 use hathi_test_support::wait::PATIENCE;
 use serde_json::json;
@@ -10,7 +10,7 @@ async fn a_full_server_is_a_problem_and_a_plan_names_an_old_transaction() {
     let parameters = json!({"max_connections": 30, "superuser_reserved_connections": 20});
     let mut cluster = two_nodes(json!({"postgresql": {"parameters": parameters}})).await;
     (0..2).for_each(|i| cluster.start_agent(i));
-    let leader = cluster.healthy().await;
+    let leader = ready(&cluster).await;
     let mut sessions = Vec::new();
     for _ in 0..10 {
         sessions.push(sql::connect(cluster.nodes[leader].pg(), PATIENCE).await.unwrap());

@@ -1,8 +1,12 @@
 //! The configuration on a live cluster: what a member refuses, and where each value comes from.
 
 use super::options;
-use hathi_test_support::{Cluster, Store, sql};
+use super::problems::{ready, reload, reports};
+use crate::network::network_test::NetworkTest;
+use crate::shared::{Expected, steps};
+use hathi_test_support::{Cluster, Store, sql, yaml};
 use serde_json::{Value, json};
+use std::time::Instant;
 
 /// Waits until PostgreSQL of this node uses the value.
 async fn uses(cluster: &Cluster, node: usize, parameter: &str, expected: &str) {
@@ -16,7 +20,7 @@ async fn uses(cluster: &Cluster, node: usize, parameter: &str, expected: &str) {
 
 /// Returns the text with which a change is refused. A member that cannot check it in time stores it, so then the change is
 /// taken back and sent again.
-async fn refusal(cluster: &Cluster, node: usize, change: &Value) -> String {
+pub async fn refusal(cluster: &Cluster, node: usize, change: &Value) -> String {
     let before = cluster.wait("the configuration", || cluster.get(node, "/config")).await.json();
     let is_refused = || async {
         let answer = cluster.send(node, "PATCH", "/config", change.clone()).await?;
@@ -29,23 +33,21 @@ async fn refusal(cluster: &Cluster, node: usize, change: &Value) -> String {
     cluster.wait("a refusal", is_refused).await
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn a_node_can_be_told_to_store_every_change() {
-    let mut one_node = options(Store::Raft);
-    one_node.nodes = 1;
-    one_node.local = json!({"restapi": {"force_config": true}});
-    let cluster = Cluster::start(one_node).await;
+async fn a_node_can_be_told_to_store_every_change(test: &mut NetworkTest) -> Expected {
+    let (cluster, node) = (&test.cluster, test.replica());
+    reload(cluster, node, |file| file["restapi"]["force_config"] = json!(true)).await;
     let change = json!({"postgresql": {"parameters": {"wrok_mem": "9MB"}}});
-    let answer = cluster.send(0, "PATCH", "/config", change).await.expect("an answer");
+    let answer = cluster.send(node, "PATCH", "/config", change).await.expect("an answer");
     assert_eq!(answer.status, 200, "{}", answer.body);
     assert_eq!(answer.json()["postgresql"]["parameters"]["wrok_mem"], "9MB");
+    Expected::CALM
 }
 
 /// Waits until the member has these tags.
-async fn has_tags(cluster: &Cluster, expected: &Value) {
+async fn has_tags(cluster: &Cluster, node: usize, expected: &Value) {
     cluster
         .wait("the tags", || async {
-            let shown = cluster.get(0, "/patroni").await?.json();
+            let shown = cluster.get(node, "/patroni").await?.json();
             if shown["tags"] == *expected { Ok(()) } else { Err(shown.to_string()) }
         })
         .await;
@@ -53,29 +55,25 @@ async fn has_tags(cluster: &Cluster, expected: &Value) {
 
 /// A change that no member's PostgreSQL accepts is refused with the reason. With `force` it is stored, and each member
 /// shows what it does not use. A change with one good value takes effect. `/settings` names the place of each value.
-#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn a_change_that_no_member_accepts_is_refused() {
-    let mut two_nodes = options(Store::Etcd { members: 1 });
-    two_nodes.nodes = 2;
-    let cluster = Cluster::start(two_nodes).await;
+async fn a_change_that_no_member_accepts_is_refused(test: &mut NetworkTest) -> Expected {
+    let cluster = &test.cluster;
     let parameters = |parameters: Value| json!({"postgresql": {"parameters": parameters}});
     let typo = parameters(json!({"wrok_mem": "9MB", "deadlock_timeout": "1 sec"}));
 
-    for node in 0..2 {
-        let text = refusal(&cluster, node, &typo).await;
+    for node in 0..3 {
+        let text = refusal(cluster, node, &typo).await;
         for words in ["wrok_mem", "unrecognized", "deadlock_timeout", "Valid units"] {
             assert!(text.contains(words), "{words}: {text}");
         }
     }
     for (name, value, words) in [
-        ("ssl", "on", "server.crt does not exist"),
         ("max_wal_senders", "plenty", "plenty is out of range"),
         ("Max_Replication_Slots", "2", "2 is out of range"),
         ("wal_level", "minimal", "minimal is out of range"),
         ("shared_preload_libraries", "not_installed", "not_installed"),
         ("session_preload_libraries", "auto_explain, not_installed", "not_installed"),
     ] {
-        let text = refusal(&cluster, 0, &parameters(json!({name: value}))).await;
+        let text = refusal(cluster, 0, &parameters(json!({name: value}))).await;
         assert!(text.contains(words), "{name}: {text}");
     }
     for (value, words) in [("x".repeat(200_000), "the limit is"), ("***".into(), "stands for")] {
@@ -84,7 +82,7 @@ async fn a_change_that_no_member_accepts_is_refused() {
         assert!(answer.status == 422 && answer.body.contains(words), "{answer:?}");
     }
     let unreadable = json!({"check_timeline": "ture", "max_timelines_history": 9});
-    let text = refusal(&cluster, 0, &unreadable).await;
+    let text = refusal(cluster, 0, &unreadable).await;
     assert!(text.contains("check_timeline: is \"ture\""), "{text}");
     let config = cluster.get(0, "/config").await.expect("an answer").json();
     assert!(config["postgresql"]["parameters"]["wrok_mem"].is_null(), "{config}");
@@ -92,8 +90,8 @@ async fn a_change_that_no_member_accepts_is_refused() {
     let mixed = parameters(json!({"wrok_mem": "9MB", "work_mem": "6MB"}));
     let answer = cluster.send(0, "PATCH", "/config", mixed).await.expect("an answer");
     assert_eq!((answer.status, answer.warnings.len()), (200, 1), "{}", answer.body);
-    for node in 0..2 {
-        uses(&cluster, node, "work_mem", "6MB").await;
+    for node in 0..3 {
+        uses(cluster, node, "work_mem", "6MB").await;
         cluster
             .wait("the refused value in the status document", || async {
                 let shown = cluster.get(node, "/patroni").await?.json();
@@ -113,7 +111,7 @@ async fn a_change_that_no_member_accepts_is_refused() {
     let shown = cluster.get(0, "/settings").await.expect("an answer").json();
     let file = format!("{}:", cluster.nodes[0].yaml().display());
     for (path, found, origin) in [
-        ("ttl", json!(20), "dynamic configuration"),
+        ("ttl", json!(yaml::INIT_TTL), "dynamic configuration"),
         ("postgresql.parameters.work_mem", json!("6MB"), "dynamic configuration"),
         ("postgresql.parameters.shared_buffers", json!("16MB"), file.as_str()),
         ("postgresql.authentication.superuser.password", json!("***"), file.as_str()),
@@ -131,23 +129,27 @@ async fn a_change_that_no_member_accepts_is_refused() {
     let altered = &shown["values"]["postgresql.parameters.work_mem"];
     assert_eq!([&altered["value"], &altered["overrides"]], ["77MB", "6MB"], "{altered}");
     assert!(altered["origin"].to_string().contains("postgresql.auto.conf:"), "{altered}");
+    for statement in ["ALTER SYSTEM RESET work_mem", "SELECT pg_reload_conf()"] {
+        sql::query(cluster.nodes[0].pg(), statement).await.expect("a superuser");
+    }
+    Expected::CALM
 }
 
 /// The settings of a role go with the role.
-#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn settings_follow_the_role() {
-    let mut two_nodes = options(Store::Etcd { members: 1 });
-    two_nodes.nodes = 2;
-    let cluster = Cluster::start(two_nodes).await;
+async fn settings_follow_the_role(test: &mut NetworkTest) -> Expected {
+    let cluster = &test.cluster;
     let own = json!({"postgresql": {
         "parameters_primary": {"work_mem": "9MB"}, "parameters_replica": {"work_mem": "3MB"},
     }});
     let answer = cluster.send(0, "PATCH", "/config", own).await.expect("an answer");
     assert_eq!((answer.status, answer.warnings.len()), (200, 0), "{}", answer.body);
     for _ in 0..2 {
-        let leader = cluster.healthy().await;
-        uses(&cluster, leader, "work_mem", "9MB").await;
-        uses(&cluster, 1 - leader, "work_mem", "3MB").await;
+        let leader = test.ready().await;
+        assert_eq!(test.writes(Instant::now()).await, leader);
+        uses(cluster, leader, "work_mem", "9MB").await;
+        for standby in (0..3).filter(|it| *it != leader) {
+            uses(cluster, standby, "work_mem", "3MB").await;
+        }
         let switchover = json!({"leader": cluster.nodes[leader].name});
         cluster.switch_over(leader, switchover).await;
     }
@@ -155,52 +157,50 @@ async fn settings_follow_the_role() {
     let answer = cluster.send(0, "PATCH", "/config", refused).await.expect("an answer");
     let told = answer.warnings.concat();
     assert!(told.contains("must be the same on all members"), "{told}");
+    Expected::new_leaders(2)
 }
 
 /// SIGHUP and `POST /reload` apply a changed file, one that cannot be read changes nothing, and the running
 /// agent and its server stay.
-#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn a_changed_file_is_applied() {
-    let mut one_node = options(Store::Raft);
-    one_node.nodes = 1;
-    let cluster = Cluster::start(one_node).await;
-    let node = &cluster.nodes[0];
+async fn a_changed_file_is_applied(test: &mut NetworkTest) -> Expected {
+    let (cluster, i) = (&test.cluster, test.primary);
+    let node = &cluster.nodes[i];
     let (agent, server) = (node.agent_pid(), node.postmaster());
 
     // SIGHUP (`change_file` sends it).
-    cluster.change_file(0, |file| {
+    cluster.change_file(i, |file| {
         file["tags"] = json!({"rack": 1});
         file["postgresql"]["parameters"]["work_mem"] = json!("5MB");
     });
-    uses(&cluster, 0, "work_mem", "5MB").await;
-    has_tags(&cluster, &json!({"rack": 1})).await;
+    uses(cluster, i, "work_mem", "5MB").await;
+    has_tags(cluster, i, &json!({"rack": 1})).await;
 
     // A file that is no YAML: the log names the line, and what was in force stays.
     let good = std::fs::read_to_string(node.yaml()).expect("the node's file");
     std::fs::write(node.yaml(), "scope: [\n").expect("the node's file");
-    let answer = cluster.send(0, "POST", "/reload", json!({})).await.expect("an answer");
+    let answer = cluster.send(i, "POST", "/reload", json!({})).await.expect("an answer");
     assert_eq!(answer.status, 202, "{}", answer.body);
     cluster
         .wait("the refused file in the log", || async {
-            let log = std::fs::read_to_string(node.log()).map_err(|why| why.to_string())?;
+            let log = node.log_text();
             let is_told = |line: &str| {
                 line.contains("configuration not reloaded") && line.contains("node.yml:")
             };
             if log.lines().any(is_told) { Ok(()) } else { Err("not told yet".to_owned()) }
         })
         .await;
-    has_tags(&cluster, &json!({"rack": 1})).await;
+    has_tags(cluster, i, &json!({"rack": 1})).await;
 
     // POST /reload.
-    let mut file: Value = serde_json::from_str(&good).expect("JSON");
-    file["tags"] = json!({"rack": 2});
-    std::fs::write(node.yaml(), file.to_string()).expect("the node's file");
-    let answer = cluster.send(0, "POST", "/reload", json!({})).await.expect("an answer");
+    std::fs::write(node.yaml(), good.replace(r#""rack":1"#, r#""rack":2"#))
+        .expect("the node's file");
+    let answer = cluster.send(i, "POST", "/reload", json!({})).await.expect("an answer");
     assert_eq!(answer.status, 202, "{}", answer.body);
-    has_tags(&cluster, &json!({"rack": 2})).await;
+    has_tags(cluster, i, &json!({"rack": 2})).await;
 
-    uses(&cluster, 0, "work_mem", "5MB").await;
+    uses(cluster, i, "work_mem", "5MB").await;
     assert_eq!((node.agent_pid(), node.postmaster()), (agent, server), "{}", cluster.report());
+    Expected::CALM
 }
 
 /// Commands, programs and memory that no machine has are refused. Stored by force, they keep neither a former primary
@@ -241,7 +241,7 @@ async fn no_document_keeps_a_member_down() {
     cluster.stop_agent(1 - old).await;
     std::fs::remove_dir_all(cluster.nodes[1 - old].data()).expect("the data");
     cluster.start_agent(1 - old);
-    cluster.healthy().await;
+    ready(&cluster).await;
     let switchover = json!({"leader": cluster.nodes[old].name});
     cluster.switch_over(old, switchover).await;
     assert_eq!(cluster.healthy().await, 1 - old);
@@ -252,8 +252,13 @@ async fn no_document_keeps_a_member_down() {
     let refused = cluster.get(old, "/patroni").await.expect("an answer").json()["refused_settings"]
         .to_string();
     assert!(refused.contains("restore_command") && refused.contains("postmaster9"), "{refused}");
-    crate::blackbox::problems::reports(&cluster, old, "parameters", "shared_buffers").await;
+    reports(&cluster, old, "parameters", "shared_buffers").await;
     let shown = cluster.get(old, "/settings").await.expect("an answer").json();
     let used = &shown["values"]["postgresql.parameters.shared_buffers"];
     assert_eq!(used["origin"], "the last successful start", "{used}");
+}
+
+steps! {
+    quick: a_change_that_no_member_accepts_is_refused, a_changed_file_is_applied;
+    full: a_node_can_be_told_to_store_every_change, settings_follow_the_role;
 }

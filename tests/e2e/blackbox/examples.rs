@@ -1,5 +1,5 @@
-//! Uses each file of config-examples/ unchanged, except for its addresses and paths: an agent starts with it,
-//! on the real DCS and with real PostgreSQL, and becomes the leader.
+//! Uses each file of config-examples/ unchanged, except for its addresses and paths: two agents start with it,
+//! on the real DCS and with real PostgreSQL, and make a cluster whose fast failover is armed.
 
 use hathi_test_support::process::{Process, tail};
 use hathi_test_support::{
@@ -17,6 +17,7 @@ struct Example {
     hathi: PathBuf,
     text: String,
     rest: u16,
+    pg: u16,
     processes: Vec<Process>,
 }
 
@@ -29,7 +30,7 @@ impl Example {
         let owner = leftovers::Owner::of(dir.path()).expect("the lock of the run's directory");
         let hathi = program::copy(Path::new(crate::hathi()), dir.path());
         let (rest, pg) = (ports::free_port(), ports::free_port());
-        let mut example = Self { dir, _owner: owner, hathi, text, rest, processes: Vec::new() };
+        let mut example = Self { dir, _owner: owner, hathi, text, rest, pg, processes: Vec::new() };
         let home = example.dir.path().display().to_string();
         for (there, here) in [
             ("0.0.0.0:8008", format!("127.0.0.1:{rest}")),
@@ -38,6 +39,7 @@ impl Example {
             ("10.0.0.1:5432", format!("127.0.0.1:{pg}")),
             ("/var/lib/postgresql/15/hathi", format!("{home}/data")),
             ("/var/lib/postgresql/hathi.pgpass", format!("{home}/pgpass")),
+            ("10.0.0.0/24", "127.0.0.0/8".to_owned()),
             ("/var/run/postgresql", home.clone()),
             ("/usr/lib/postgresql/15/bin", hathi_test_support::yaml::bin_dir()),
         ] {
@@ -69,24 +71,52 @@ impl Example {
         self.processes.push(Process::start(command, &log));
     }
 
-    /// Starts the agent, waits until it is the leader, and stops it as an operator does.
-    async fn leads(&mut self) {
-        let text = self.text.clone();
-        self.start("agent", &[], &text);
-        let rest = self.rest;
-        let leads = wait::until("it leads", || async {
-            let answer = rest::get(rest, "/primary").await?;
-            if answer.status == 200 { Ok(()) } else { Err(answer.body) }
-        });
-        let log = self.dir.path().join("agent.log");
-        if let Err(why) = leads.await {
-            panic!("{why}\n{}", tail(&log, 40));
+    /// Starts the agents of two nodes, waits until they are armed, and stops them as an operator does. `text` is the
+    /// file with the second node's place in the store.
+    async fn is_armed_with(&mut self, text: &str) {
+        let (home, rest) = (self.dir.path().display().to_string(), ports::free_port());
+        let second = text
+            .replace("name: node1", "name: node2")
+            .replace(&format!("127.0.0.1:{}", self.rest), &format!("127.0.0.1:{rest}"))
+            .replace(
+                &format!("127.0.0.1:{}", self.pg),
+                &format!("127.0.0.1:{}", ports::free_port()),
+            )
+            .replace(&format!("{home}/data"), &format!("{home}/data2"))
+            .replace(&format!("{home}/pgpass"), &format!("{home}/pgpass2"));
+        self.start("node1", &[], &self.text.clone());
+        self.start("node2", &[], &second);
+        let is_armed = || async {
+            let mut leader = None;
+            for (i, port) in [self.rest, rest].into_iter().enumerate() {
+                let metrics = rest::get(port, "/metrics").await?.body;
+                let line = metrics.lines().find(|it| it.starts_with("hathi_fast_failover_armed{"));
+                line.filter(|it| it.ends_with(" 1")).ok_or_else(|| format!("{line:?}"))?;
+                leader = leader.or((rest::get(port, "/primary").await?.status == 200).then_some(i));
+            }
+            leader.ok_or_else(|| "no leader".to_owned())
+        };
+        let logs = || {
+            ["node1", "node2"]
+                .map(|it| tail(Path::new(&format!("{home}/{it}.log")), 40))
+                .join("\n---\n")
+        };
+        let leader = wait::until("they are armed", is_armed).await;
+        let leader = leader.unwrap_or_else(|why| panic!("{why}\n{}", logs()));
+        let mut agents = self.processes.split_off(self.processes.len() - 2);
+        // The standby stops first.
+        agents.swap(leader, 1);
+        for mut agent in agents {
+            agent.signal(Signal::TERM);
+            let ended = tokio::task::spawn_blocking(move || agent.ended()).await;
+            let status = ended.expect("the waiting thread");
+            assert!(status.is_some_and(|s| s.success()), "{status:?}\n{}", logs());
         }
-        let Some(mut agent) = self.processes.pop() else { panic!("it was started") };
-        agent.signal(Signal::TERM);
-        let ended = tokio::task::spawn_blocking(move || agent.ended()).await;
-        let status = ended.expect("the waiting thread");
-        assert!(status.is_some_and(|s| s.success()), "{status:?}\n{}", tail(&log, 40));
+    }
+
+    /// The same on an external store.
+    async fn is_armed(&mut self) {
+        self.is_armed_with(&self.text.clone()).await;
     }
 }
 
@@ -97,7 +127,7 @@ impl Drop for Example {
     }
 }
 
-/// Adds two witnesses, which only vote, with the same file.
+/// Adds a witness, which only votes, with the same file.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn raft_yml() {
     let mut example = Example::new("raft.yml");
@@ -109,14 +139,14 @@ async fn raft_yml() {
     }
     let store = example.dir.path().join("raft").display().to_string();
     example.here("/var/lib/postgresql/hathi-raft", &store);
-    for n in [1, 2] {
-        // Each has its own place in the list, and a directory of its own.
+    // Each has its own place in the list, and a directory of its own.
+    let [second, witness] = [1, 2].map(|n| {
         let text = example.text.replace(&members[0], "the first");
         let text = text.replace(&members[n], &members[0]).replace("the first", &members[n]);
-        let text = text.replace(&store, &format!("{store}{n}"));
-        example.start(&format!("witness{n}"), &["witness"], &text);
-    }
-    example.leads().await;
+        text.replace(&store, &format!("{store}{n}"))
+    });
+    example.start("witness", &["witness"], &witness.replace("name: node1", "name: witness"));
+    example.is_armed_with(&second).await;
 }
 
 #[test]
@@ -145,7 +175,7 @@ async fn etcd_yml() {
     for there in ["10.0.0.11:2379", "10.0.0.12:2379", "10.0.0.13:2379"] {
         example.here(there, &host);
     }
-    example.leads().await;
+    example.is_armed().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
@@ -153,7 +183,7 @@ async fn consul_yml() {
     let consul = Consul::start(ConsulOptions { members: 1, ..ConsulOptions::default() }).await;
     let mut example = Example::new("consul.yml");
     example.here("127.0.0.1:8500", &consul.hosts()[0]);
-    example.leads().await;
+    example.is_armed().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
@@ -163,7 +193,7 @@ async fn zookeeper_yml() {
     for there in ["10.0.0.11:2181", "10.0.0.12:2181", "10.0.0.13:2181"] {
         example.here(there, &zookeeper.hosts()[0]);
     }
-    example.leads().await;
+    example.is_armed().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
@@ -172,15 +202,17 @@ async fn redis_yml() {
     let mut example = Example::new("redis.yml");
     // Includes the other servers, which the example lists in a comment.
     example.here("10.0.0.11:6379", &redis.hosts()[0]);
-    example.leads().await;
+    example.is_armed().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn kubernetes_yml() {
     let kubernetes = Kubernetes::start(KubernetesOptions::default()).await;
     let labels = serde_json::json!({"application": "patroni", "cluster-name": "main"});
-    kubernetes.make_pod("default", "node1", &labels);
+    for name in ["node1", "node2"] {
+        kubernetes.make_pod("default", name, &labels);
+    }
     let mut example = Example::new("kubernetes.yml");
     kubernetes.lend_access(example.dir.path());
-    example.leads().await;
+    example.is_armed().await;
 }

@@ -1,29 +1,30 @@
 //! Electing and following need no more than streaming does: no ordinary login, no catalog, and no trust in an address.
 
 use super::faults::{
-    LONG_TTL, all_are_synchronous, assert_never_logged, end_leases, execute, forbid_failover,
-    has_marks, key_has, leads, leave_canary, lose, mark, power_off, prepare, reject, start,
-    start_leader, start_standbys,
+    LONG_TTL, assert_never_logged, end_leases, execute, has_marks, key_has, leads, leave_canary,
+    lose, mark, power_off, prepare, reject, start, start_leader, start_standbys,
 };
-use super::problems::{set_mode, shows};
+use super::gate::start_synchronous;
+use super::problems::{configure, prepare_with_patronis_defaults, set_mode, shows};
+use crate::network::network_test::NetworkTest;
+use crate::shared::{Expected, steps};
 use hathi_test_support::wait::PATIENCE;
 use hathi_test_support::{osuser, sql};
 use serde_json::json;
 use std::fs;
+use std::time::Instant;
 
 /// No member admits the user for pg_rewind. After a switchover the former primary and the other standby both follow.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_replication_login_is_enough_to_follow() {
-    let mut cluster = prepare(3, json!({})).await;
-    (0..3).for_each(|i| reject(&cluster, i, "all rewind_user"));
-    start(&mut cluster).await;
-    let order = json!({"leader": "node1", "candidate": "node3"});
-    cluster.switch_over(0, order).await;
-    assert_eq!(cluster.healthy().await, 2, "{}", cluster.report());
-    mark(&cluster, 2, "later").await;
-    for i in [0, 1] {
-        has_marks(&cluster, i, "first later").await;
+async fn the_replication_login_is_enough_to_follow(test: &mut NetworkTest) -> Expected {
+    let (cluster, old, new) = (&test.cluster, test.primary, test.replica());
+    for i in 0..3 {
+        reject(cluster, i, "all rewind_user");
+        cluster.logged(i, "configuration reloaded").await;
     }
+    let order = json!({"leader": cluster.nodes[old].name, "candidate": cluster.nodes[new].name});
+    cluster.switch_over(old, order).await;
+    test.led_by(new).await;
+    Expected::NEW_LEADER
 }
 
 /// As after Pigsty's restore: the standbys' data are a backup without WAL, and no `restore_command` is configured.
@@ -32,14 +33,16 @@ async fn the_replication_login_is_enough_to_follow() {
 async fn a_backup_without_wal_gets_it_from_the_leader() {
     let mut cluster = prepare(3, json!({})).await;
     start(&mut cluster).await;
-    let source = format!("postgres://replicator:dummy-repl@{}", cluster.nodes[0].pg());
+    let login = &cluster.nodes[0].file()["postgresql"]["authentication"]["replication"];
+    let password = login["password"].as_str().expect("a password");
     let mut canaries = Vec::new();
     for i in [1, 2] {
         cluster.stop_agent(i).await;
         let data = cluster.nodes[i].data();
         fs::remove_dir_all(&data).expect("the old data");
         let mut backup = cluster.nodes[0].client("pg_basebackup");
-        backup.args(["-c", "fast", "-X", "none", "-N", "-d", &source, "-D"]).arg(&data);
+        backup.args(["-c", "fast", "-X", "none", "-N", "-U", "replicator", "-D"]).arg(&data);
+        backup.env("PGPASSWORD", password);
         osuser::as_server(backup.as_std_mut());
         assert!(backup.status().await.expect("pg_basebackup runs").success());
         canaries.push(leave_canary(&cluster, i));
@@ -61,15 +64,16 @@ async fn a_backup_without_wal_gets_it_from_the_leader() {
 }
 
 /// The primary of another cluster gets both addresses of the dead leader. It even has the same scope and name.
+/// With TLS its certificate would give it away, and with fast failover the election would be over before it starts.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stranger_at_the_old_address_stops_no_election() {
-    let mut cluster = prepare(2, json!({"ttl": LONG_TTL})).await;
+    let mut cluster = prepare_with_patronis_defaults(2, json!({"ttl": LONG_TTL})).await;
     start(&mut cluster).await;
     mark(&cluster, 0, "ours").await;
     has_marks(&cluster, 1, "first ours").await;
     power_off(&mut cluster, 0).await;
 
-    let mut other = prepare(2, json!({})).await;
+    let mut other = prepare_with_patronis_defaults(2, json!({})).await;
     let dead = &cluster.nodes[0];
     (other.nodes[0].rest_port, other.nodes[0].pg_port) = (dead.rest_port, dead.pg_port);
     other.change_file(0, |file| {
@@ -123,6 +127,7 @@ async fn no_copy_begins_during_a_promotion() {
     start_leader(&mut cluster).await;
     cluster.start_agent(1);
     cluster.wait("a standby", || cluster.looks_healthy(1)).await;
+    key_has(&cluster, "sync", "node2").await;
     lose(&mut cluster, &[0]).await;
     key_has(&cluster, "leader", "node2").await;
 
@@ -139,9 +144,8 @@ async fn no_copy_begins_during_a_promotion() {
 /// The lock blocks every new login on the standby, and its new agent has no session from before.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_catalog_lock_of_the_dead_primary_stops_no_promotion() {
-    let mut cluster = prepare(2, json!({"synchronous_mode": true})).await;
-    start(&mut cluster).await;
-    all_are_synchronous(&cluster).await;
+    let mut cluster = prepare(2, json!({})).await;
+    start_synchronous(&mut cluster).await;
     mark(&cluster, 0, "confirmed").await;
     let holder = sql::connect(cluster.nodes[0].pg(), PATIENCE).await.expect("a session");
     let watcher = sql::connect(cluster.nodes[1].pg(), PATIENCE).await.expect("a session");
@@ -167,28 +171,31 @@ async fn a_catalog_lock_of_the_dead_primary_stops_no_promotion() {
 }
 
 /// PostgreSQL would let the reader hold back the replay for ever, and with it the change of the upstream.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_reader_does_not_keep_a_standby_from_the_new_leader() {
+async fn a_reader_does_not_keep_a_standby_from_the_new_leader(test: &mut NetworkTest) -> Expected {
+    let (old, new, held) = (test.primary, test.replica(), test.other_replica());
+    let cluster = &test.cluster;
     let parameters = json!({"max_standby_streaming_delay": -1, "max_standby_archive_delay": -1});
-    let mut cluster = prepare(3, json!({"postgresql": {"parameters": parameters}})).await;
-    forbid_failover(&cluster, 2);
-    start(&mut cluster).await;
-    execute(&cluster, 0, "CREATE TABLE report ()").await;
-    shows(&cluster, 2, "SELECT count(*) FROM report", "0").await;
-    let reader = sql::connect(cluster.nodes[2].pg(), PATIENCE).await.expect("a session");
+    configure(cluster, json!({"parameters": parameters})).await;
+    cluster.tag(held, &json!({"nofailover": true})).await;
+    shows(cluster, held, "SHOW max_standby_streaming_delay", "-1").await;
+    execute(cluster, old, "CREATE TABLE report ()").await;
+    shows(cluster, held, "SELECT count(*) FROM report", "0").await;
+    let reader = sql::connect(cluster.nodes[held].pg(), PATIENCE).await.expect("a session");
     reader.rows("BEGIN; TABLE report", PATIENCE).await.expect("a lock");
-    execute(&cluster, 0, "DROP TABLE report").await;
+    execute(cluster, old, "DROP TABLE report").await;
     let replay = "SELECT wait_event_type FROM pg_stat_activity WHERE backend_type = 'startup'";
-    shows(&cluster, 2, replay, "Lock").await;
-    shows(&cluster, 1, "SELECT to_regclass('report') IS NULL", "t").await;
+    shows(cluster, held, replay, "Lock").await;
+    shows(cluster, new, "SELECT to_regclass('report') IS NULL", "t").await;
 
-    let postmaster = cluster.nodes[2].postmaster();
-    lose(&mut cluster, &[0]).await;
-    leads(&cluster, 1).await;
-    mark(&cluster, 1, "later").await;
-    has_marks(&cluster, 2, "first later").await;
+    let postmaster = cluster.nodes[held].postmaster();
+    test.ready().await;
+    test.cluster.power_off(old);
+    assert_eq!(test.another_writes(old, Instant::now()).await.0, new);
+    test.streams(held, new).await;
     assert!(reader.rows("SELECT 1", PATIENCE).await.is_err(), "the reader was not ended");
-    assert_eq!(cluster.nodes[2].postmaster(), postmaster, "{}", cluster.report());
+    assert_eq!(test.cluster.nodes[held].postmaster(), postmaster, "{}", test.cluster.report());
+    test.cluster.power_on(old);
+    Expected::NEW_LEADER
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -199,6 +206,7 @@ async fn a_delayed_standby_is_healthy_after_a_switchover() {
         file["tags"] = json!({"nofailover": true, "nosync": true});
     });
     start(&mut cluster).await;
+    key_has(&cluster, "sync", "node2").await;
     sql::query(cluster.nodes[0].pg(), "CREATE TABLE delayed ()").await.expect("a commit");
     let (code, said) = cluster.run_ctl(0, "switchover --candidate node2 --force").await;
     assert_eq!(code, 0, "{said}\n{}", cluster.report());
@@ -210,4 +218,9 @@ async fn a_delayed_standby_is_healthy_after_a_switchover() {
     cluster.wait("a healthy cluster", names_delay).await;
     let answer = cluster.send(2, "POST", "/reinitialize", json!({})).await.expect("an answer");
     assert!(answer.status == 409 && answer.body.contains("delayed"), "{}", answer.body);
+}
+
+steps! {
+    quick: the_replication_login_is_enough_to_follow;
+    full: a_reader_does_not_keep_a_standby_from_the_new_leader;
 }

@@ -7,10 +7,36 @@ use super::faults::{
     pause_agent, pause_backend, power_off, prepare, start, start_leader, start_standbys,
 };
 use super::problems::{reports, shows};
-use hathi_test_support::{Cluster, sql};
+use hathi_test_support::{Cluster, sql, yaml};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 use std::fs;
+
+/// Prepares two nodes on which the leader lock outlasts a dead or frozen primary. Fast failover would replace that
+/// primary before it comes to the gate.
+pub async fn with_lasting_lock(mut dcs: Value) -> Cluster {
+    yaml::merge(&mut dcs, &json!({"ttl": LONG_TTL, "fast_failover": "off"}));
+    prepare(2, dcs).await
+}
+
+/// Starts all nodes, and waits until each standby may take over.
+pub async fn start_synchronous(cluster: &mut Cluster) {
+    start(cluster).await;
+    all_are_synchronous(cluster).await;
+}
+
+/// Loses these nodes so that none of them reacts to the loss of another.
+pub async fn lose_at_once(cluster: &mut Cluster, nodes: &[usize]) {
+    nodes.iter().for_each(|i| pause_agent(cluster, *i));
+    lose(cluster, nodes).await;
+}
+
+/// Commits a mark that waits for no standby.
+pub async fn mark_unconfirmed(cluster: &Cluster, i: usize, name: &str) {
+    let insert =
+        format!("SET synchronous_commit = local; INSERT INTO marks (name) VALUES ('{name}')");
+    execute(cluster, i, &insert).await;
+}
 
 /// Waits until the position at this place of `/status` covers all that the first node has flushed.
 async fn is_published(cluster: &Cluster, pointer: &str) {
@@ -26,7 +52,7 @@ async fn is_published(cluster: &Cluster, pointer: &str) {
 }
 
 /// Asks for a failover to node `i` by name, and waits until that node leads.
-pub async fn overrule(cluster: &Cluster, i: usize) {
+pub async fn fail_over_to(cluster: &Cluster, i: usize) {
     let name = &cluster.nodes[i].name;
     key_has(cluster, &format!("members/{name}"), "api_url").await;
     let answer = cluster.send(i, "POST", "/failover", json!({"candidate": name})).await;
@@ -34,24 +60,28 @@ pub async fn overrule(cluster: &Cluster, i: usize) {
     // On a slow machine the answer comes before the outcome, so only a refusal is a failure.
     assert!(!(400..500).contains(&answer.status), "{}\n{}", answer.body, cluster.report());
     leads(cluster, i).await;
+}
+
+/// Does the same, and waits until the node reports no problem.
+pub async fn overrule(cluster: &Cluster, i: usize) {
+    fail_over_to(cluster, i).await;
     has_no_problem(cluster, i).await;
 }
 
 /// A delayed standby has replayed less than the other one, and is the only one that has confirmed the last commit.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restarted_standby_runs_with_the_wal_on_its_disk() {
-    let mut cluster = prepare(3, json!({"synchronous_mode": "quorum"})).await;
+    let mut cluster = prepare(3, json!({})).await;
     let delay = json!({"recovery_min_apply_delay": "3h"});
     cluster.change_file(1, |file| file["postgresql"]["recovery_conf"] = delay);
-    start(&mut cluster).await;
-    all_are_synchronous(&cluster).await;
+    start_synchronous(&mut cluster).await;
     mark(&cluster, 0, "shared").await;
     has_marks(&cluster, 2, "first shared").await;
     pause_backend(&cluster, 2, "walreceiver").await;
     mark(&cluster, 0, "confirmed").await;
     has_marks(&cluster, 1, "first").await;
 
-    lose(&mut cluster, &[0, 1, 2]).await;
+    lose_at_once(&mut cluster, &[0, 1, 2]).await;
     cluster.start_agent(2);
     cluster.start_agent(1);
     assert_eq!(cluster.another_leader(0).await, 1, "{}", cluster.report());
@@ -63,14 +93,15 @@ async fn a_restarted_standby_runs_with_the_wal_on_its_disk() {
 /// `/sync` names the standby, but its slot in `/status` shows that it once had more.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_synchronous_standby_from_a_snapshot_leads_only_by_order() {
-    let mut cluster = prepare(2, json!({"synchronous_mode": true})).await;
-    start(&mut cluster).await;
-    all_are_synchronous(&cluster).await;
+    let mut cluster = prepare(2, json!({})).await;
+    start_synchronous(&mut cluster).await;
     let snapshot = Snapshot::of_node(&cluster, 1);
+    // The primary gives up a standby that has stood still for a second.
+    all_are_synchronous(&cluster).await;
     mark(&cluster, 0, "confirmed").await;
     is_published(&cluster, "/slots/node2").await;
 
-    lose(&mut cluster, &[0, 1]).await;
+    lose_at_once(&mut cluster, &[0, 1]).await;
     snapshot.restore();
     cluster.start_agent(1);
     cluster.logged(1, "not the healthiest node: I have confirmed WAL up to").await;
@@ -83,7 +114,7 @@ async fn a_synchronous_standby_from_a_snapshot_leads_only_by_order() {
 /// The primary boots with an empty mount point, and finds its leader lock.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_primary_without_its_tablespace_stays_down() {
-    let mut cluster = prepare(2, json!({"ttl": LONG_TTL})).await;
+    let mut cluster = with_lasting_lock(json!({})).await;
     let [volume, of_standby] = [0, 1].map(|i| cluster.nodes[i].dir.join("volume"));
     let mapping = json!(format!("{}={}", volume.display(), of_standby.display()));
     cluster.change_file(1, |file| file["postgresql"]["basebackup"]["tablespace-mapping"] = mapping);
@@ -92,6 +123,7 @@ async fn a_primary_without_its_tablespace_stays_down() {
     execute(&cluster, 0, &format!("CREATE TABLESPACE cold LOCATION '{}'", volume.display())).await;
     execute(&cluster, 0, "ALTER TABLE marks SET TABLESPACE cold").await;
     start_standbys(&mut cluster).await;
+    all_are_synchronous(&cluster).await;
 
     power_off(&mut cluster, 0).await;
     let unmounted = volume.with_extension("unmounted");
@@ -123,30 +155,33 @@ async fn the_standby_takes_over(cluster: &Cluster) {
     }
 }
 
-/// The DCS has not heard of the last commit, so only the standby can tell that the primary has lost it.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_primary_from_a_snapshot_gives_up_its_lock() {
-    let mut cluster = prepare(2, json!({"ttl": LONG_TTL})).await;
-    start(&mut cluster).await;
-    let snapshot = Snapshot::with_paused_agent(&cluster, 0);
-    mark(&cluster, 0, "newer").await;
-    has_marks(&cluster, 1, "first newer").await;
+mod quick {
+    use super::*;
 
-    power_off(&mut cluster, 0).await;
-    snapshot.restore();
-    let canary = leave_canary(&cluster, 0);
-    cluster.start_agent(0);
-    cluster.logged(0, "released leader key: ").await;
-    the_standby_takes_over(&cluster).await;
-    assert!(canary.exists(), "its data were replaced\n{}", cluster.report());
+    /// The DCS has not heard of the last commit, so only the standby can tell that the primary has lost it.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_primary_from_a_snapshot_gives_up_its_lock() {
+        let mut cluster = with_lasting_lock(json!({})).await;
+        start_synchronous(&mut cluster).await;
+        let snapshot = Snapshot::with_paused_agent(&cluster, 0);
+        mark(&cluster, 0, "newer").await;
+        has_marks(&cluster, 1, "first newer").await;
+
+        power_off(&mut cluster, 0).await;
+        snapshot.restore();
+        let canary = leave_canary(&cluster, 0);
+        cluster.start_agent(0);
+        cluster.logged(0, "released leader key: ").await;
+        the_standby_takes_over(&cluster).await;
+        assert!(canary.exists(), "its data were replaced\n{}", cluster.report());
+    }
 }
 
 /// To the agent this looks like a crash, after which a primary starts in place.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_disk_goes_back_under_a_running_agent() {
-    let mut cluster = prepare(2, json!({"ttl": LONG_TTL, "synchronous_mode": true})).await;
-    start(&mut cluster).await;
-    all_are_synchronous(&cluster).await;
+    let mut cluster = with_lasting_lock(json!({})).await;
+    start_synchronous(&mut cluster).await;
     let snapshot = Snapshot::of_node(&cluster, 0);
     mark(&cluster, 0, "newer").await;
 
@@ -182,8 +217,8 @@ async fn a_lone_primary_from_a_snapshot_leads_only_by_order() {
 /// All machines are down when the backup is restored. It has the lock of the first leader, and nothing of the second.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_store_from_a_backup_brings_no_former_leader_back() {
-    let mut cluster = prepare(2, json!({"ttl": LONG_TTL})).await;
-    start(&mut cluster).await;
+    let mut cluster = with_lasting_lock(json!({})).await;
+    start_synchronous(&mut cluster).await;
     let backup = Snapshot::of_store(&cluster);
     lose(&mut cluster, &[0]).await;
     leads(&cluster, 1).await;

@@ -2,9 +2,8 @@
 //! `scripts/book --update` writes the reference.
 
 use super::options;
-use super::problems::set_mode;
-use hathi_test_support::certs::Certs;
-use hathi_test_support::{Cluster, Store, etcd::cache_dir, yaml};
+use super::problems::{ready, set_mode};
+use hathi_test_support::{Cluster, ClusterOptions, Store, etcd::cache_dir, yaml};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -100,7 +99,7 @@ async fn the_book_describes_the_metrics_that_members_serve() {
     let mut options = options(Store::Etcd { members: 1 });
     options.nodes = 2;
     let mut cluster = Cluster::start(options).await;
-    let leader = cluster.healthy().await;
+    let leader = ready(&cluster).await;
     let standby = 1 - leader;
     let is_on = |metric: &str, i: usize| {
         format!("{metric}{{scope=\"{}\",name=\"{}\"}} 1", yaml::SCOPE, cluster.nodes[i].name)
@@ -117,20 +116,10 @@ async fn the_book_describes_the_metrics_that_members_serve() {
     cluster.kill_store();
     let pages = problem + &scrape(&cluster, leader, "hathi_dcs_errors_total{").await + &pages;
 
-    let mut observing = super::options(Store::Raft);
-    observing.dcs = json!({"fast_failover": "observe"});
-    let mut embedded = Cluster::prepare(observing).await;
-    let repository = super::backup_tools::make_directory(&embedded, "repository");
-    for i in 0..3 {
-        embedded.change_file(i, |file| file["backup"] = json!({"repository": repository}));
-        embedded.start_agent(i);
-    }
-    let leader = embedded.healthy().await;
-    let authority = Certs::make(embedded.dir()).ca;
-    embedded.change_file(leader, |file| {
-        file["ctl"]["cacert"] = json!(authority);
-    });
-    scrape(&embedded, leader, "setting=\"ctl.cacert\"").await;
+    let with_backups = ClusterOptions { has_backups: true, ..super::options(Store::Raft) };
+    let mut embedded = Cluster::start(with_backups).await;
+    let leader = ready(&embedded).await;
+    scrape(&embedded, leader, "setting=\"ctl.certfile\"").await;
     scrape(&embedded, leader, "hathi_backup_max_age_seconds{").await;
     scrape(&embedded, leader, "hathi_backup_restore_seconds{").await;
     scrape(&embedded, leader, "hathi_restorable_from_timestamp_seconds{").await;

@@ -1,18 +1,16 @@
 //! New passwords for the agent's own users, node by node, while the cluster serves.
 
-use super::cluster;
+use crate::network::network_test::NetworkTest;
+use crate::shared::{Expected, steps};
 use hathi_test_support::wait::PATIENCE;
-use hathi_test_support::writers::Pace;
-use hathi_test_support::writers::TABLE;
-use hathi_test_support::{Cluster, Store, Writers, check, rest, sql};
+use hathi_test_support::{Cluster, rest, sql};
 use serde_json::json;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 const USERS: [&str; 3] = ["superuser", "replication", "rewind"];
-/// The passwords of these users in the harness's files, and other ones.
-const FIRST: [&str; 3] = [sql::SUPERUSER_PASSWORD, "dummy-repl", "dummy-rewind"];
+/// Other passwords for these users than those of the files.
 const SECOND: [&str; 3] = ["dummy-super-2", "dummy-repl-2", "dummy-rewind-2"];
 /// Time between two health checks of a node.
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
@@ -26,7 +24,7 @@ struct HealthChecks {
 impl HealthChecks {
     fn begin(cluster: &Cluster) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
-        let (ends, nodes) = (stop.clone(), cluster.nodes.iter().map(|node| node.rest()));
+        let (ends, nodes) = (stop.clone(), cluster.nodes.iter().map(|node| node.api()));
         let nodes: Vec<_> = nodes.collect();
         let failures = hathi_tasks::spawn(async move {
             let mut failures = Vec::new();
@@ -34,7 +32,7 @@ impl HealthChecks {
                 for node in &nodes {
                     match rest::get(*node, "/health").await {
                         Ok(answer) if answer.status == 200 => {}
-                        other => failures.push(format!("{node}: {other:?}")),
+                        other => failures.push(format!("{node:?}: {other:?}")),
                     }
                 }
                 tokio::time::sleep(CHECK_INTERVAL).await;
@@ -80,7 +78,8 @@ async fn both_follow(cluster: &Cluster, leader: usize, password: &str) {
     let rows = session.rows(POSITION, PATIENCE).await.expect("a position");
     let position = rows.into_iter().flatten().flatten().next().expect("a position");
     let followers = format!(
-        "SELECT application_name FROM pg_stat_replication WHERE state = 'streaming' AND replay_lsn >= '{position}'"
+        "SELECT application_name FROM pg_stat_replication \
+         WHERE application_name LIKE 'node%' AND state = 'streaming' AND replay_lsn >= '{position}'"
     );
     cluster
         .wait("both standbys follow", || async {
@@ -106,20 +105,16 @@ async fn restart(cluster: &Cluster, node: usize) {
 /// Whichever file has the new passwords first, the old ones are in force until the last file has them. No health check
 /// fails, the writer goes on, and each standby streams again after a restart, before the change is complete as well as
 /// after it. An agent that was not running when its file changed logs in as well.
-#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn passwords_change_in_any_order() {
-    let mut cluster = cluster(Store::Etcd { members: 1 }).await;
-    let leader = cluster.leader().await.expect("the leader of a healthy cluster");
-    let [one, other] = [1, 2].map(|next| (leader + next) % cluster.nodes.len());
-    let table = format!("CREATE TABLE {TABLE} (id bigint PRIMARY KEY, node int)");
-    sql::query(cluster.nodes[leader].pg(), &table).await.expect("the writer's table");
-    // One session, so it needs the password only now.
-    let writers = Writers::on_ports(&[cluster.nodes[leader].pg()], Pace::Adaptive);
-    writers.accepts_after(Instant::now()).await.expect("a write");
+async fn passwords_change_in_any_order(test: &mut NetworkTest) -> Expected {
+    let (leader, one, other) = (test.primary, test.replica(), test.other_replica());
+    // The writer on the leader keeps its session, so it needs no new password.
+    let (cluster, writers) = (&mut test.cluster, &test.writers);
+    let logins = &cluster.nodes[leader].file()["postgresql"]["authentication"];
+    let first = USERS.map(|user| logins[user]["password"].as_str().expect("a password"));
 
-    let mut in_force = FIRST;
+    let mut in_force = first;
     for order in [[leader, one, other], [one, leader, other], [one, other, leader]] {
-        let new = if in_force == FIRST { SECOND } else { FIRST };
+        let new = if in_force == first { SECOND } else { first };
         // The status of a standby follows its restart a moment later.
         let all_healthy = cluster.wait("every node is healthy", || async {
             for node in 0..cluster.nodes.len() {
@@ -131,25 +126,25 @@ async fn passwords_change_in_any_order() {
             Ok(())
         });
         all_healthy.await;
-        let checks = HealthChecks::begin(&cluster);
+        let checks = HealthChecks::begin(cluster);
         for node in order {
-            configure(&cluster, node, new);
+            configure(cluster, node, new);
             if node != order[2] {
-                awaits(&cluster, node, USERS.len()).await;
-                is_accepted(&cluster, in_force[0]).await;
+                awaits(cluster, node, USERS.len()).await;
+                is_accepted(cluster, in_force[0]).await;
             }
             writers.accepts_after(Instant::now()).await.expect("a write");
         }
         for node in order {
-            awaits(&cluster, node, 0).await;
+            awaits(cluster, node, 0).await;
         }
-        both_follow(&cluster, leader, new[0]).await;
-        is_accepted(&cluster, new[0]).await;
+        both_follow(cluster, leader, new[0]).await;
+        is_accepted(cluster, new[0]).await;
         let failures = checks.end().await;
         assert!(failures.is_empty(), "{order:?}: {failures:?}\n{}", cluster.report());
         for standby in [one, other] {
-            restart(&cluster, standby).await;
-            both_follow(&cluster, leader, new[0]).await;
+            restart(cluster, standby).await;
+            both_follow(cluster, leader, new[0]).await;
         }
         in_force = new;
     }
@@ -157,23 +152,23 @@ async fn passwords_change_in_any_order() {
     // The harness's own passwords again. One standby restarts while the others do not have them yet, and the agent of
     // the other one does not run when its file changes.
     assert_eq!(in_force, SECOND);
-    configure(&cluster, one, FIRST);
-    awaits(&cluster, one, USERS.len()).await;
-    restart(&cluster, one).await;
-    both_follow(&cluster, leader, SECOND[0]).await;
+    configure(cluster, one, first);
+    awaits(cluster, one, USERS.len()).await;
+    restart(cluster, one).await;
+    both_follow(cluster, leader, SECOND[0]).await;
     let status = cluster.stop_agent(other).await;
     assert!(status.success(), "{status}\n{}", cluster.report());
-    configure(&cluster, other, FIRST);
+    configure(cluster, other, first);
     cluster.start_agent(other);
-    awaits(&cluster, other, USERS.len()).await;
-    both_follow(&cluster, leader, SECOND[0]).await;
-    configure(&cluster, leader, FIRST);
+    awaits(cluster, other, USERS.len()).await;
+    both_follow(cluster, leader, SECOND[0]).await;
+    configure(cluster, leader, first);
     for node in [one, other, leader] {
-        awaits(&cluster, node, 0).await;
+        awaits(cluster, node, 0).await;
     }
+    Expected::CALM
+}
 
-    assert_eq!(cluster.healthy().await, leader, "{}", cluster.report());
-    let written = writers.stop().await;
-    check::verify(&cluster, &written, &[]).await;
-    check::same_rows_everywhere(&cluster).await;
+steps! {
+    quick: passwords_change_in_any_order;
 }

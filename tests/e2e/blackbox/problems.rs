@@ -2,9 +2,12 @@
 //! continues when the cause is gone.
 
 use super::{faults, options};
+use crate::network::network_test::NetworkTest;
+use crate::shared::{Expected, steps};
+use hathi_test_support::fast_failover::looks_ready;
 use hathi_test_support::process::{alive, belonging_to, pause_pid, signal_pid};
 use hathi_test_support::wait::PATIENCE;
-use hathi_test_support::{Cluster, Store, osuser, rest, sql};
+use hathi_test_support::{Cluster, ClusterOptions, Store, osuser, rest, sql};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 use std::fs::{self, File, Permissions};
@@ -20,17 +23,40 @@ pub async fn two_nodes(dcs: Value) -> Cluster {
     Cluster::prepare(options).await
 }
 
+/// Nodes on etcd that have the file of a user of Patroni, of which none runs yet. No lag excludes a member.
+pub async fn prepare_with_patronis_defaults(nodes: usize, changes: Value) -> Cluster {
+    let mut dcs = json!({"maximum_lag_on_failover": 1_000_000_000});
+    hathi_test_support::yaml::merge(&mut dcs, &changes);
+    let local = json!({"postgresql": {"basebackup": {"checkpoint": "fast"}}});
+    let plain = options(Store::Etcd { members: 1 }).with_patronis_defaults();
+    Cluster::prepare(ClusterOptions { nodes, dcs, local, ..plain }).await
+}
+
+/// Waits until the standbys may take over. Returns the leader.
+pub async fn ready(cluster: &Cluster) -> usize {
+    cluster.wait("standbys that may take over", || looks_ready(cluster)).await
+}
+
+/// Changes the file of node `i`, and waits until its agent has applied it.
+pub async fn reload(cluster: &Cluster, i: usize, change: impl FnOnce(&mut Value)) {
+    let reloads = || cluster.nodes[i].log_text().matches("configuration reloaded").count();
+    let before = reloads();
+    cluster.change_file(i, change);
+    let is_done = || async { (reloads() > before).then_some(()).ok_or_else(String::new) };
+    cluster.wait("the reload", is_done).await;
+}
+
 /// Starts all agents, makes the first node the leader, and writes a row that must survive.
 async fn start(cluster: &mut Cluster) {
     (0..cluster.nodes.len()).for_each(|i| cluster.start_agent(i));
-    let leader = cluster.healthy().await;
+    let leader = ready(cluster).await;
     sql::query(cluster.nodes[leader].pg(), "CREATE TABLE kept AS SELECT 7").await.expect("a table");
     for i in 0..cluster.nodes.len() {
         shows(cluster, i, "TABLE kept", "7").await;
     }
     if leader != 0 {
         assert_eq!(switch_over(cluster, leader, 0).await, 200, "{}", cluster.report());
-        cluster.healthy().await;
+        ready(cluster).await;
     }
 }
 
@@ -47,7 +73,8 @@ pub async fn shows(cluster: &Cluster, i: usize, query: &str, expected: &str) {
     cluster.wait(query, probe).await;
 }
 
-async fn configure(cluster: &Cluster, postgresql: Value) {
+/// Merges this into the section `postgresql` of the dynamic configuration.
+pub async fn configure(cluster: &Cluster, postgresql: Value) {
     let probe = || async {
         let answer = cluster.send(1, "PATCH", "/config", json!({"postgresql": postgresql})).await?;
         if answer.status == 200 { Ok(()) } else { Err(answer.body) }
@@ -83,22 +110,16 @@ async fn recovers(cluster: &Cluster) -> usize {
         cluster.wait("no problems", probe).await;
         shows(cluster, i, "TABLE kept", "7").await;
     }
-    cluster.healthy().await
+    ready(cluster).await
 }
 
 /// A login that only an emergency would have used is found wrong before one.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_refused_login_between_members_is_reported() {
-    let mut cluster = two_nodes(json!({})).await;
-    start(&mut cluster).await;
-    let login = |password: &str| json!({"username": rest::USER, "password": password});
-    cluster.change_file(0, |file| file["restapi"]["authentication"] = login(rest::PASSWORD));
-    // The second node checks the first one at its own reload.
-    cluster.logged(0, "configuration reloaded").await;
-    cluster.change_file(1, |file| file["ctl"]["authentication"] = login("dummy-other"));
-    reports(&cluster, 1, "unreachable", "refuses the login").await;
-    cluster.change_file(1, |file| file["ctl"]["authentication"] = login(rest::PASSWORD));
-    recovers(&cluster).await;
+async fn a_refused_login_between_members_is_reported(test: &mut NetworkTest) -> Expected {
+    let (cluster, standby) = (&test.cluster, test.replica());
+    let login = json!({"username": rest::USER, "password": "dummy-other"});
+    cluster.change_file(standby, |file| file["ctl"]["authentication"] = login);
+    reports(cluster, standby, "unreachable", "refuses the login").await;
+    Expected::CALM
 }
 
 fn succeeds(command: &mut Command) {
@@ -170,7 +191,8 @@ async fn the_disk_of_the_primary_is_full() {
     shows(&cluster, 0, "SHOW work_mem", "7MB").await;
 }
 
-/// The preferred standby has a full disk, and the other one lacks its watchdog at first.
+/// The preferred standby has a full disk, and the other one lacks its watchdog at first. Only priority mode has a
+/// preferred standby, which has to be replaced.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_standby_with_a_full_disk_comes_last() {
     let mut cluster = faults::prepare(3, json!({"synchronous_mode": true})).await;
@@ -193,6 +215,8 @@ async fn a_standby_with_a_full_disk_comes_last() {
     prints(&cluster, &forecast, "node3 would lead").await;
     faults::lose(&mut cluster, &[0]).await;
     faults::leads(&cluster, 2).await;
+    // The cluster is strict, and the standby needs room to confirm a commit.
+    disk.free();
     faults::mark(&cluster, 2, "later").await;
     faults::has_marks(&cluster, 2, "first later").await;
 }
@@ -295,22 +319,20 @@ async fn archive_server_and_permissions_fail_in_turn() {
     assert_eq!(recovers(&cluster).await, 1);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_primary_lets_no_new_session_in() {
-    let mut cluster = two_nodes(json!({})).await;
-    start(&mut cluster).await;
-    let old = sql::connect(cluster.nodes[0].pg(), PATIENCE).await.expect("a session");
+async fn a_primary_lets_no_new_session_in(test: &mut NetworkTest) -> Expected {
+    let (cluster, primary, next) = (&test.cluster, test.primary, test.replica());
+    let old = sql::connect(cluster.nodes[primary].pg(), PATIENCE).await.expect("a session");
     // Each login ends with an ordinary error.
     for statement in
         ["ALTER SYSTEM SET session_preload_libraries = 'absent_library'", "SELECT pg_reload_conf()"]
     {
         old.rows(statement, PATIENCE).await.expect(statement);
     }
-    reports(&cluster, 0, "sessions", "absent_library").await;
+    reports(cluster, primary, "sessions", "absent_library").await;
     let is_told = || async {
-        let status = cluster.get(0, "/primary").await?.status;
+        let status = cluster.get(primary, "/primary").await?.status;
         let mut health = tokio::process::Command::new(cluster.hathi());
-        health.args(["ctl", "-c"]).arg(cluster.nodes[0].yaml()).arg("health");
+        health.args(["ctl", "-c"]).arg(cluster.nodes[primary].yaml()).arg("health");
         let output = health.output().await.expect("hathi ctl");
         let is_critical = status == 503 && output.status.code() == Some(2);
         if is_critical { Ok(()) } else { Err(format!("{status}, {output:?}")) }
@@ -319,10 +341,11 @@ async fn a_primary_lets_no_new_session_in() {
 
     // Without a reload this takes effect at the next start, so the former primary can follow.
     old.rows("ALTER SYSTEM RESET session_preload_libraries", PATIENCE).await.expect("a reset");
-    let order = json!({"candidate": cluster.nodes[1].name});
-    let answer = cluster.send(1, "POST", "/failover", order).await.expect("an answer");
+    let order = json!({"candidate": cluster.nodes[next].name});
+    let answer = cluster.send(next, "POST", "/failover", order).await.expect("an answer");
     assert_eq!(answer.status, 200, "{}", cluster.report());
-    assert_eq!(recovers(&cluster).await, 1);
+    test.led_by(next).await;
+    Expected::NEW_LEADER
 }
 
 /// The mounts of the process count, and not those of the agent, nor the directory in which it was started.
@@ -406,7 +429,7 @@ async fn scripts_do_not_end() {
     hold(0, "pre_promote");
     let order = json!({"leader": cluster.nodes[1].name, "candidate": cluster.nodes[0].name});
     let answer =
-        rest::request("POST", cluster.nodes[1].rest(), "/switchover", Some(&order), PATIENCE);
+        rest::request("POST", cluster.nodes[1].api(), "/switchover", Some(&order), PATIENCE);
     // As with Patroni, the answer tells which member got the leader lock, not how its promotion ends.
     answer.await.expect("an answer");
     cluster.logged(1, "before_stop was not done within").await;
@@ -439,4 +462,8 @@ async fn the_agent_is_killed_during_a_base_backup() {
     cluster.start_agent(1);
     cluster.healthy().await;
     assert!(!mark.exists() && !copies.into_iter().any(alive));
+}
+
+steps! {
+    full: a_refused_login_between_members_is_reported, a_primary_lets_no_new_session_in;
 }

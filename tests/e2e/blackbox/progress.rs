@@ -1,63 +1,61 @@
 //! Everything that waits has a limit and says what it waits for, and the remains of a crash need no operator.
 
+use super::comparison::prints;
 use super::faults::{
     admit, assert_never_logged, delete_keys, etcd, execute, forbid_failover, has_marks,
-    has_no_problem, key, key_has, leads, leave_canary, lose, mark, pause_backend, power_off,
-    prepare, reject, start, start_leader,
+    has_no_problem, key, key_has, leads, leave_canary, lose, mark, pause_agent, pause_backend,
+    power_off, prepare, reject, start, start_leader,
 };
-use super::problems::{reports, shows};
+use super::gate::{mark_unconfirmed, start_synchronous};
+use super::problems::{configure, reports, shows};
+use crate::network::network_test::NetworkTest;
+use crate::shared::{Expected, steps};
 use hathi_test_support::{Cluster, yaml};
-use serde_json::{Value, json};
+use serde_json::json;
 use std::fs::{self, File};
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
-/// Waits until a command of `hathi ctl` prints these words, and returns its exit code.
-async fn ctl_prints(cluster: &Cluster, command: &str, words: &str) -> Option<i32> {
-    let probe = || async {
-        let mut ctl = tokio::process::Command::new(cluster.hathi());
-        ctl.args(["ctl", "-c"]).arg(cluster.nodes[0].yaml()).arg(command);
-        let output = ctl.output().await.expect("hathi ctl");
-        let is_printed = String::from_utf8_lossy(&output.stdout).contains(words);
-        if is_printed { Ok(output.status.code()) } else { Err(format!("{output:?}")) }
-    };
-    cluster.wait(&format!("{words:?} from ctl {command}"), probe).await
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_standby_that_cannot_stream_says_why() {
-    let mut cluster = prepare(2, json!({})).await;
-    start(&mut cluster).await;
-    reject(&cluster, 0, "replication replicator");
+async fn a_standby_that_cannot_stream_says_why(test: &mut NetworkTest) -> Expected {
+    let (cluster, primary, standby) = (&test.cluster, test.primary, test.replica());
+    let node = &cluster.nodes[standby];
+    cluster.change_file(primary, |file| {
+        let lines =
+            file["postgresql"]["pg_hba_members"].as_array_mut().expect("the members' lines");
+        lines.insert(0, json!(format!("host replication replicator {}/32 reject", node.host)));
+    });
     let rules = "SELECT count(*) FROM pg_hba_file_rules WHERE auth_method = 'reject'";
-    shows(&cluster, 0, rules, "1").await;
+    shows(cluster, primary, rules, "1").await;
     // The view shows the file, which the agent may not have had reloaded yet.
-    execute(&cluster, 0, "SELECT pg_reload_conf()").await;
-    execute(&cluster, 0, "SELECT pg_terminate_backend(pid) FROM pg_stat_replication").await;
+    execute(cluster, primary, "SELECT pg_reload_conf()").await;
+    let end_stream = format!(
+        "SELECT pg_terminate_backend(pid) FROM pg_stat_replication WHERE application_name = '{}'",
+        node.name
+    );
+    execute(cluster, primary, &end_stream).await;
 
     let reason = "pg_hba.conf rejects replication connection";
-    reports(&cluster, 1, "replication", reason).await;
-    assert_eq!(ctl_prints(&cluster, "list", reason).await, Some(0));
-    assert_eq!(ctl_prints(&cluster, "health", reason).await, Some(1));
-    assert_ne!(ctl_prints(&cluster, "doctor", reason).await, Some(0));
+    reports(cluster, standby, "replication", reason).await;
+    prints(cluster, "list", 0, reason).await;
+    prints(cluster, "health", 1, reason).await;
+    let (code, said) = cluster.run_ctl(primary, "doctor").await;
+    assert!(code != 0 && said.contains(reason), "{said}");
 
-    mark(&cluster, 0, "later").await;
-    admit(&cluster, 0);
-    has_marks(&cluster, 1, "first later").await;
-    has_no_problem(&cluster, 1).await;
-    assert_eq!(ctl_prints(&cluster, "health", "is healthy").await, Some(0));
-    let metrics = cluster.get(1, "/metrics").await.expect("the metrics").body;
+    admit(cluster, primary);
+    test.streams(standby, primary).await;
+    has_no_problem(cluster, standby).await;
+    let metrics = cluster.get(standby, "/metrics").await.expect("the metrics").body;
     assert!(!metrics.contains("hathi_problem{"), "{metrics}");
+    Expected::CALM
 }
 
 /// Returns a cluster that the second node leads. The first node is down, and has a commit that only a rewind removes.
-async fn with_diverged_primary(dcs: Value, rejected: Option<&str>) -> Cluster {
-    let mut cluster = prepare(2, dcs).await;
-    if let Some(database_and_user) = rejected {
-        reject(&cluster, 1, database_and_user);
-    }
-    start(&mut cluster).await;
+async fn with_diverged_primary() -> Cluster {
+    let mut cluster = prepare(2, json!({})).await;
+    start_synchronous(&mut cluster).await;
+    // The agent would go on without its standby, which could then not take over.
+    pause_agent(&cluster, 0);
     lose(&mut cluster, &[1]).await;
-    mark(&cluster, 0, "stray").await;
+    mark_unconfirmed(&cluster, 0, "stray").await;
     lose(&mut cluster, &[0]).await;
     cluster.start_agent(1);
     leads(&cluster, 1).await;
@@ -66,26 +64,36 @@ async fn with_diverged_primary(dcs: Value, rejected: Option<&str>) -> Cluster {
 }
 
 /// The login fails for a while, and its sessions are read-only by default. Neither is a reason to remove the data.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_rewind_waits_for_its_login() {
-    let dcs = json!({"postgresql": {"remove_data_directory_on_rewind_failure": true}});
-    let mut cluster = with_diverged_primary(dcs, Some("all rewind_user")).await;
-    execute(&cluster, 1, "ALTER ROLE rewind_user SET default_transaction_read_only = on").await;
-    let canary = leave_canary(&cluster, 0);
-    cluster.start_agent(0);
-    cluster.logged(0, "waiting for a login to node2 before rewind").await;
+async fn a_rewind_waits_for_its_login(test: &mut NetworkTest) -> Expected {
+    let (old, standbys) = (test.primary, [test.replica(), test.other_replica()]);
+    let cluster = &test.cluster;
+    configure(cluster, json!({"remove_data_directory_on_rewind_failure": true})).await;
+    execute(cluster, old, "ALTER ROLE rewind_user SET default_transaction_read_only = on").await;
+    for i in standbys {
+        reject(cluster, i, "all rewind_user");
+        cluster.logged(i, "configuration reloaded").await;
+    }
+    let canary = leave_canary(cluster, old);
+    // The client on that machine leaves a commit that only a rewind removes.
+    test.network.unplug(old);
+    let new = test.another_writes(old, Instant::now()).await.0;
+    test.network.plug(old);
+    let name = &cluster.nodes[new].name;
+    cluster.logged(old, &format!("waiting for a login to {name} before rewind")).await;
     assert!(canary.exists(), "its data were replaced\n{}", cluster.report());
 
-    admit(&cluster, 1);
-    has_marks(&cluster, 0, "first later").await;
-    cluster.logged(0, "running pg_rewind from node2").await;
-    assert_never_logged(&cluster, 0, "reinitializing");
+    admit(cluster, new);
+    cluster.logged(old, &format!("running pg_rewind from {name}")).await;
+    test.streams(old, new).await;
+    assert!(!cluster.nodes[old].log_text().contains("reinitializing"), "{}", cluster.report());
+    execute(cluster, new, "ALTER ROLE rewind_user RESET default_transaction_read_only").await;
+    Expected::NEW_LEADER
 }
 
 /// All attempts of a round fail before they change anything.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_failed_rewind_is_repeated_after_a_pause() {
-    let mut cluster = with_diverged_primary(json!({}), None).await;
+    let mut cluster = with_diverged_primary().await;
     let right = "EXECUTE ON FUNCTION pg_read_binary_file(text)";
     execute(&cluster, 1, &format!("REVOKE {right} FROM rewind_user")).await;
     cluster.start_agent(0);
@@ -102,7 +110,7 @@ async fn a_failed_rewind_is_repeated_after_a_pause() {
 /// Every rewind fails before it changes anything.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_new_copy_follows_rewinds_that_fail() {
-    let mut cluster = with_diverged_primary(json!({}), None).await;
+    let mut cluster = with_diverged_primary().await;
     let revoke = "REVOKE EXECUTE ON FUNCTION pg_read_binary_file(text) FROM rewind_user";
     execute(&cluster, 1, revoke).await;
     cluster.start_agent(0);
@@ -130,23 +138,22 @@ async fn a_standby_whose_wal_is_gone_is_copied_again() {
 }
 
 /// The receiver goes on showing as streaming, and does not end for a new connection.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_receiver_that_hangs_is_replaced() {
-    let mut cluster = prepare(2, json!({})).await;
-    start(&mut cluster).await;
-    pause_backend(&cluster, 1, "walreceiver").await;
-    mark(&cluster, 0, "later").await;
-    cluster.logged(1, "connecting to node1 again").await;
-    has_marks(&cluster, 1, "first later").await;
-    assert_never_logged(&cluster, 1, "reinitializing");
+async fn a_receiver_that_hangs_is_replaced(test: &mut NetworkTest) -> Expected {
+    let (cluster, primary, standby) = (&test.cluster, test.primary, test.replica());
+    pause_backend(cluster, standby, "walreceiver").await;
+    cluster.logged(standby, &format!("connecting to {} again", cluster.nodes[primary].name)).await;
+    execute(cluster, primary, "CREATE TABLE later ()").await;
+    shows(cluster, standby, "SELECT count(*) FROM later", "0").await;
+    assert!(!cluster.nodes[standby].log_text().contains("reinitializing"), "{}", cluster.report());
+    Expected::CALM
 }
 
 /// The startup process of the winner stands still, as on a disk that hangs.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_promotion_that_never_ends_gives_way() {
-    let mut cluster = prepare(3, json!({"primary_start_timeout": 12})).await;
+    let mut cluster = prepare(3, json!({})).await;
     forbid_failover(&cluster, 2);
-    start(&mut cluster).await;
+    start_synchronous(&mut cluster).await;
     pause_backend(&cluster, 1, "startup").await;
     lose(&mut cluster, &[0]).await;
     key_has(&cluster, "leader", "node2").await;
@@ -172,7 +179,8 @@ async fn a_deadline_of_an_earlier_life_stops_no_bootstrap() {
 
     cluster.start_agent(0);
     reports(&cluster, 0, "no_data", "the cluster has had data").await;
-    fs::write(cluster.nodes[0].dir.join("data_cluster.create"), "").expect("the permit");
+    let permit = &cluster.nodes[0].file()["bootstrap"]["permit_file"];
+    fs::write(permit.as_str().expect("a path"), "").expect("the permit");
     leads(&cluster, 0).await;
     shows(&cluster, 0, "SELECT to_regclass('marks') IS NULL", "t").await;
     assert_never_logged(&cluster, 0, "Failed to bootstrap");
@@ -214,4 +222,8 @@ async fn blank_lock_files_keep_no_member_down() {
     mark(&cluster, 0, "later").await;
     has_marks(&cluster, 0, "first later").await;
     has_no_problem(&cluster, 0).await;
+}
+
+steps! {
+    full: a_standby_that_cannot_stream_says_why, a_rewind_waits_for_its_login, a_receiver_that_hangs_is_replaced;
 }

@@ -1,61 +1,46 @@
 //! SIGHUP applies a changed file as a whole, or nothing of it.
 
+use super::configuration::refusal;
 use super::options;
+use super::problems::{reload, shows};
+use crate::network::network_test::NetworkTest;
+use crate::shared::{Expected, steps};
 use hathi_test_support::process::Process;
+use hathi_test_support::rest::Api;
 use hathi_test_support::{Cluster, Store, osuser, ports, program, rest, sql, wait};
 use rustix::process::Signal;
-use serde_json::{Value, json};
-use std::net::TcpListener;
-
-/// Changes a setting in the file of the only node, and asks for a reload.
-fn change(cluster: &Cluster, section: &str, key: &str, value: &Value) {
-    let file = cluster.nodes[0].yaml();
-    let text = std::fs::read_to_string(&file).expect("the node's file");
-    let mut whole: Value = serde_json::from_str(&text).expect("JSON");
-    whole[section][key] = value.clone();
-    std::fs::write(&file, whole.to_string()).expect("the node's file");
-}
+use serde_json::json;
 
 /// The REST API moves to a new address without a restart. If that address is not available, the old listener
 /// continues to serve, and the log says so.
-#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn the_rest_api_moves_or_stays() {
-    let mut one_node = options(Store::Raft);
-    one_node.nodes = 1;
-    let cluster = Cluster::start(one_node).await;
-    let agent = cluster.nodes[0].agent_pid();
-    let old = cluster.nodes[0].rest_port;
-
-    let taken = ports::free_port();
-    let _holder = TcpListener::bind(("127.0.0.1", taken)).expect("a port of our own");
-    change(&cluster, "restapi", "listen", &json!(format!("127.0.0.1:{taken}")));
-    cluster.signal_agent(0, Signal::HUP);
-    cluster
-        .wait("the refused reload in the log", || async {
-            let log = std::fs::read_to_string(cluster.nodes[0].log()).map_err(|e| e.to_string())?;
-            let said = log.lines().any(|line| {
-                line.contains("configuration not reloaded") && line.contains(&taken.to_string())
-            });
-            if said { Ok(()) } else { Err("not said yet".to_owned()) }
-        })
-        .await;
+async fn the_rest_api_moves_or_stays(test: &mut NetworkTest) -> Expected {
+    let (cluster, i) = (&test.cluster, test.primary);
+    let node = &cluster.nodes[i];
+    let (old, taken) = (node.api(), node.pg().to_string());
+    cluster.change_file(i, |file| file["restapi"]["listen"] = json!(taken));
+    let line = cluster.logged(i, "configuration not reloaded").await;
+    assert!(line.contains(&taken), "{line}");
     assert_eq!(rest::get(old, "/primary").await.expect("the old listener").status, 200);
 
-    let new = ports::free_port();
-    for key in ["listen", "connect_address"] {
-        change(&cluster, "restapi", key, &json!(format!("127.0.0.1:{new}")));
+    let new = Api { address: (node.host, node.rest_port + 100).into(), ..old };
+    for (from, to) in [(old, new), (new, old)] {
+        let address = to.address.to_string();
+        cluster.change_file(i, |file| {
+            for key in ["listen", "connect_address"] {
+                file["restapi"][key] = json!(address);
+            }
+        });
+        let is_published = || async {
+            let shown = rest::get(to, "/cluster").await?.json();
+            let url = shown["members"][i]["api_url"].to_string();
+            if url.contains(&address) { Ok(()) } else { Err(url) }
+        };
+        cluster.wait("the new address", is_published).await;
+        assert_eq!(rest::get(to, "/primary").await.expect("the new listener").status, 200);
+        assert!(rest::get(from, "/primary").await.is_err(), "the old address is given up");
     }
-    cluster.signal_agent(0, Signal::HUP);
-    cluster
-        .wait("the new address", || async {
-            let shown = rest::get(new, "/cluster").await?.json();
-            let url = shown["members"][0]["api_url"].as_str().unwrap_or_default().to_owned();
-            if url.contains(&new.to_string()) { Ok(()) } else { Err(url) }
-        })
-        .await;
-    assert_eq!(rest::get(new, "/primary").await.expect("the new listener").status, 200);
-    assert!(rest::get(old, "/primary").await.is_err(), "the old address is given up");
-    assert_eq!(cluster.nodes[0].agent_pid(), agent, "the same process");
+    assert!(test.cluster.agent_running(i), "the same process");
+    Expected::CALM
 }
 
 /// A half-written password is noticed without a reload, and is a problem. With the whole one the agent outlasts the
@@ -75,8 +60,10 @@ async fn the_password_of_the_store_changes_under_the_primary() {
     let secret = cluster.nodes[0].dir.join("etcd-password");
     std::fs::write(&secret, "dummy-old\n").expect("a file");
     hathi_test_support::osuser::give(&secret);
-    change(&cluster, "etcd3", "username", &json!("hathi"));
-    change(&cluster, "etcd3", "password_file", &json!(secret));
+    cluster.change_file(0, |file| {
+        file["etcd3"]["username"] = json!("hathi");
+        file["etcd3"]["password_file"] = json!(secret);
+    });
     cluster.start_agent(0);
     cluster.healthy().await;
     let postmaster = cluster.nodes[0].postmaster();
@@ -136,9 +123,12 @@ async fn a_witness_takes_a_new_password_at_sighup() {
 /// restart, and a wrong line of pg_hba is reported once.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_restart_survives_what_postgresql_refuses() {
-    let mut one_node = options(Store::Raft);
+    // TLS is turned on here, so the server begins without it.
+    let mut one_node = options(Store::Raft).with_patronis_defaults();
     one_node.nodes = 1;
     let mut cluster = Cluster::start(one_node).await;
+    let text = refusal(&cluster, 0, &json!({"postgresql": {"parameters": {"ssl": "on"}}})).await;
+    assert!(text.contains("server.crt does not exist"), "{text}");
     let parameters = json!({"ssl": "on", "ssl_cert_file": "nowhere.crt", "work_mem": "9MB"});
     let patch = json!({"postgresql": {"parameters": parameters}});
     assert_eq!(cluster.send(0, "PATCH", "/config", patch).await.expect("an answer").status, 200);
@@ -184,45 +174,33 @@ async fn a_restart_survives_what_postgresql_refuses() {
 }
 
 /// The value in force stays.
-#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn an_unreadable_value_is_not_reloaded() {
-    let mut one_node = options(Store::Raft);
-    one_node.nodes = 1;
-    one_node.local = json!({"postgresql": {"script_timeout": "2min"}});
-    let cluster = Cluster::start(one_node).await;
-    change(&cluster, "postgresql", "script_timeout", &json!("long"));
-    cluster.signal_agent(0, Signal::HUP);
-    cluster
-        .wait("the refused reload in the log", || async {
-            let log = std::fs::read_to_string(cluster.nodes[0].log()).map_err(|e| e.to_string())?;
-            let is_said =
-                |line: &str| line.contains("not reloaded") && line.contains("script_timeout");
-            if log.lines().any(is_said) { Ok(()) } else { Err("not said yet".to_owned()) }
-        })
-        .await;
-    let shown = cluster.get(0, "/settings").await.expect("an answer").json();
+async fn an_unreadable_value_is_not_reloaded(test: &mut NetworkTest) -> Expected {
+    let (cluster, i) = (&test.cluster, test.replica());
+    reload(cluster, i, |file| file["postgresql"]["script_timeout"] = json!("2min")).await;
+    cluster.change_file(i, |file| file["postgresql"]["script_timeout"] = json!("long"));
+    let line = cluster.logged(i, "not reloaded").await;
+    assert!(line.contains("script_timeout"), "{line}");
+    let shown = cluster.get(i, "/settings").await.expect("an answer").json();
     assert_eq!(shown["values"]["postgresql.script_timeout"]["value"], 120, "{shown}");
+    Expected::CALM
 }
 
 /// A line that the operator adds to a file of PostgreSQL takes effect by either kind of reload, although no value of
 /// the agent has changed, and also if the agent's own file is refused.
-#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn a_reload_always_reaches_postgresql() {
-    let mut one_node = options(Store::Raft);
-    one_node.nodes = 1;
-    let cluster = Cluster::start(one_node).await;
-    let node = &cluster.nodes[0];
+async fn a_reload_always_reaches_postgresql(test: &mut NetworkTest) -> Expected {
+    let (cluster, i) = (&test.cluster, test.replica());
+    let node = &cluster.nodes[i];
+    let file = node.data().join("postgresql.base.conf");
+    let [text, own] = [&file, &node.yaml()].map(|it| std::fs::read_to_string(it).expect("a file"));
     for (how, size) in [("POST", "5MB"), ("SIGHUP", "6MB"), ("refused", "7MB")] {
-        let file = node.data().join("postgresql.base.conf");
-        let text = std::fs::read_to_string(&file).expect("the operator's file");
         std::fs::write(&file, format!("{text}work_mem = '{size}'\n")).expect("the operator's file");
         if how == "refused" {
             std::fs::write(node.yaml(), "scope: [\n").expect("the node's file");
         }
         if how == "POST" {
-            cluster.send(0, "POST", "/reload", json!({})).await.expect("an answer");
+            cluster.send(i, "POST", "/reload", json!({})).await.expect("an answer");
         } else {
-            cluster.signal_agent(0, Signal::HUP);
+            cluster.signal_agent(i, Signal::HUP);
         }
         cluster
             .wait(how, || async {
@@ -231,17 +209,19 @@ async fn a_reload_always_reaches_postgresql() {
             })
             .await;
     }
+    std::fs::write(file, text).expect("the operator's file");
+    std::fs::write(node.yaml(), own).expect("the node's file");
+    cluster.signal_agent(i, Signal::HUP);
+    shows(cluster, i, "SHOW work_mem", "4MB").await;
+    Expected::CALM
 }
 
 /// The time is measured by the server's own clock, so that a slow client changes nothing.
-#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn a_client_has_a_moment_before_the_reload() {
-    let mut one_node = options(Store::Raft);
-    one_node.nodes = 1;
-    let cluster = Cluster::start(one_node).await;
-    let server = cluster.nodes[0].pg();
+async fn a_client_has_a_moment_before_the_reload(test: &mut NetworkTest) -> Expected {
+    let (cluster, i) = (&test.cluster, test.primary);
+    let server = cluster.nodes[i].pg();
     let before = sql::value(server, "SELECT now()").await.expect("the time");
-    let answer = cluster.send(0, "POST", "/reload", json!({})).await.expect("an answer");
+    let answer = cluster.send(i, "POST", "/reload", json!({})).await.expect("an answer");
     assert_eq!(answer.status, 202, "{}", answer.body);
     let is_late = format!("SELECT pg_conf_load_time() >= '{before}'::timestamptz + '0.5 s'");
     cluster
@@ -250,6 +230,7 @@ async fn a_client_has_a_moment_before_the_reload() {
             if value == "t" { Ok(()) } else { Err(value) }
         })
         .await;
+    Expected::CALM
 }
 
 /// The server has no other certificates than those of `pg_hosts`, and its files are outside of the data directory.
@@ -259,13 +240,17 @@ async fn pg_hosts_gives_the_certificate_on_19() {
     one_node.nodes = 1;
     let mut cluster = Cluster::prepare(one_node).await;
     let dir = cluster.nodes[0].dir.clone();
-    let [named, other] = [cluster.dir(), &dir].map(hathi_test_support::certs::Certs::make);
+    let named = hathi_test_support::certs::Certs::make(cluster.dir());
+    // The agent verifies the certificate that it gets.
+    let own = cluster.nodes[0].file()["restapi"]["certfile"].as_str().expect("a path").to_owned();
     let lines = |host: &str| {
-        let hosts = [(host, &named), ("*", &other)];
-        hosts.map(|(host, it)| format!("{host} {} {}", it.cert.display(), it.key.display()))
+        [
+            format!("{host} {} {}", named.cert.display(), named.key.display()),
+            format!("* {own} {own}"),
+        ]
     };
-    let section =
-        json!({"config_dir": dir.join("etc"), "parameters": {"ssl": "on", "ssl_sni": "on"}});
+    let parameters = json!({"ssl_sni": "on", "ssl_cert_file": null, "ssl_key_file": null});
+    let section = json!({"config_dir": dir.join("etc"), "parameters": parameters});
     cluster.change_file(0, |file| {
         hathi_test_support::yaml::merge(&mut file["postgresql"], &section);
         file["bootstrap"]["dcs"]["postgresql"]["pg_hosts"] = json!(lines("one.example"));
@@ -289,4 +274,9 @@ async fn pg_hosts_gives_the_certificate_on_19() {
     let patch = json!({"postgresql": {"pg_hosts": lines("two.example")}});
     assert_eq!(cluster.send(0, "PATCH", "/config", patch).await.expect("an answer").status, 200);
     cluster.wait("the other name", || connects("two.example")).await;
+}
+
+steps! {
+    quick: the_rest_api_moves_or_stays, a_reload_always_reaches_postgresql;
+    full: an_unreadable_value_is_not_reloaded, a_client_has_a_moment_before_the_reload;
 }

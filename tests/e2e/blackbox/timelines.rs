@@ -1,21 +1,24 @@
 //! The timeline of the cluster is the leader's, whatever an archive holds, and a standby's position counts beside it.
 
 use super::faults::{
-    LONG_TTL, Snapshot, execute, forbid_failover, has_marks, has_no_problem, key, key_has,
-    kill_postgres, leads, leave_canary, lose, make_directory, mark, pause_agent, power_off,
-    prepare, start,
+    Snapshot, execute, forbid_failover, has_marks, has_no_problem, key, key_has, kill_postgres,
+    leads, leave_canary, lose, make_directory, mark, pause_agent, power_off, prepare, start,
 };
-use super::gate::overrule;
-use super::problems::{reports, shows};
+use super::gate::{mark_unconfirmed, overrule, start_synchronous, with_lasting_lock};
+use super::problems::{prepare_with_patronis_defaults, ready, reports, shows};
 use hathi_test_support::{Cluster, sql, yaml};
 use rustix::process::Signal;
 use serde_json::json;
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 
-/// Prepares three nodes that write to one archive and read from it.
-async fn with_shared_archive() -> Cluster {
-    let cluster = prepare(3, json!({})).await;
+/// Prepares three nodes of which any may lead without the last commits and the last timeline.
+async fn asynchronous() -> Cluster {
+    prepare_with_patronis_defaults(3, json!({})).await
+}
+
+/// Lets three nodes write to one archive and read from it.
+fn with_shared_archive(cluster: Cluster) -> Cluster {
     let archive = cluster.dir().join("archive");
     make_directory(&archive);
     let file_name = format!("{}/%f", archive.display());
@@ -51,19 +54,19 @@ fn assert_second_timeline_is_skipped(cluster: &Cluster, i: usize) {
 /// The archive keeps the history file of the mistake. The standby follows the leader all the same, and the next one, too.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_standby_that_was_promoted_by_mistake_follows_again() {
-    let mut cluster = with_shared_archive().await;
+    let mut cluster = with_shared_archive(prepare(3, json!({})).await);
     forbid_failover(&cluster, 2);
-    start(&mut cluster).await;
+    start_synchronous(&mut cluster).await;
     pause_agent(&cluster, 2);
     execute(&cluster, 2, "SELECT pg_promote()").await;
-    mark(&cluster, 2, "mistake").await;
+    mark_unconfirmed(&cluster, 2, "mistake").await;
     second_timeline_is_archived(&cluster).await;
     mark(&cluster, 0, "right").await;
     cluster.signal_agent(2, Signal::CONT);
     for i in [1, 2] {
         has_marks(&cluster, i, "first right").await;
     }
-    assert_eq!(cluster.healthy().await, 0, "{}", cluster.report());
+    assert_eq!(ready(&cluster).await, 0, "{}", cluster.report());
 
     lose(&mut cluster, &[0]).await;
     leads(&cluster, 1).await;
@@ -77,7 +80,7 @@ async fn a_standby_that_was_promoted_by_mistake_follows_again() {
 /// leaders come back, and end with the rows of the new one.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_promotion_names_no_timeline_that_was_never_reached() {
-    let mut cluster = with_shared_archive().await;
+    let mut cluster = with_shared_archive(asynchronous().await);
     start(&mut cluster).await;
     lose(&mut cluster, &[1]).await;
     mark(&cluster, 0, "missed").await;
@@ -103,7 +106,7 @@ async fn a_promotion_names_no_timeline_that_was_never_reached() {
 /// timeline finds its way past the skipped number.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_successor_passes_over_the_timeline_of_its_predecessor() {
-    let mut cluster = with_shared_archive().await;
+    let mut cluster = with_shared_archive(asynchronous().await);
     cluster.change_file(2, |file| file["postgresql"]["parameters"]["archive_mode"] = json!("off"));
     cluster.change_file(0, |file| file["postgresql"]["recovery_conf"] = json!({}));
     start(&mut cluster).await;
@@ -132,11 +135,16 @@ async fn a_successor_passes_over_the_timeline_of_its_predecessor() {
 async fn a_copy_that_was_promoted_by_hand_leads_only_if_it_is_named() {
     let removal = json!({"remove_data_directory_on_diverged_timelines": true});
     let mut cluster = prepare(2, json!({"postgresql": removal})).await;
-    start(&mut cluster).await;
+    start_synchronous(&mut cluster).await;
     pause_agent(&cluster, 1);
     execute(&cluster, 1, "SELECT pg_promote()").await;
-    execute(&cluster, 1, "CREATE TABLE filler AS SELECT generate_series(1, 30000)").await;
-    mark(&cluster, 1, "test").await;
+    execute(
+        &cluster,
+        1,
+        "SET synchronous_commit = local; CREATE TABLE filler AS SELECT generate_series(1, 30000)",
+    )
+    .await;
+    mark_unconfirmed(&cluster, 1, "test").await;
     power_off(&mut cluster, 1).await;
     mark(&cluster, 0, "real").await;
     lose(&mut cluster, &[0, 1]).await;
@@ -165,8 +173,8 @@ async fn a_standby_ahead_of_its_leader_keeps_its_data() {
         "remove_data_directory_on_diverged_timelines": true,
         "remove_data_directory_on_rewind_failure": true,
     });
-    let mut cluster = prepare(2, json!({"ttl": LONG_TTL, "postgresql": removal})).await;
-    start(&mut cluster).await;
+    let mut cluster = with_lasting_lock(json!({"postgresql": removal})).await;
+    start_synchronous(&mut cluster).await;
     let snapshot = Snapshot::with_paused_agent(&cluster, 0);
     // This is more WAL than the crash recovery of the leader will write.
     execute(&cluster, 0, "CREATE TABLE filler AS SELECT generate_series(1, 9000)").await;
@@ -205,8 +213,8 @@ async fn a_standby_ahead_of_its_leader_keeps_its_data() {
 /// The leader has passed the standby's position with other WAL before the two meet, so no position shows the loss.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_standby_that_cannot_replay_its_leader_is_not_replaced_unasked() {
-    let mut cluster = prepare(2, json!({})).await;
-    start(&mut cluster).await;
+    let mut cluster = with_lasting_lock(json!({})).await;
+    start_synchronous(&mut cluster).await;
     let snapshot = Snapshot::with_paused_agent(&cluster, 0);
     execute(&cluster, 0, "CREATE TABLE filler AS SELECT generate_series(1, 999)").await;
     mark(&cluster, 0, "unique").await;
@@ -230,8 +238,8 @@ async fn a_standby_that_cannot_replay_its_leader_is_not_replaced_unasked() {
 /// The standby runs all the time, and its receiver streams from the restored leader without an error.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_running_standby_finds_that_its_leader_went_back() {
-    let mut cluster = prepare(2, json!({"ttl": LONG_TTL})).await;
-    start(&mut cluster).await;
+    let mut cluster = with_lasting_lock(json!({})).await;
+    start_synchronous(&mut cluster).await;
     let snapshot = Snapshot::with_paused_agent(&cluster, 0);
     execute(&cluster, 0, "CREATE TABLE filler AS SELECT generate_series(1, 9000)").await;
     mark(&cluster, 0, "unique").await;
@@ -260,7 +268,7 @@ async fn a_running_standby_finds_that_its_leader_went_back() {
 /// the last commit of the second. pg_rewind copies a page after the WAL, so the first node may have that commit in a
 /// table and not in its WAL. The test makes that certain: it removes the last segment.
 async fn a_source_is_lost_after_a_rewind(is_killed: bool) {
-    let mut cluster = prepare(3, json!({})).await;
+    let mut cluster = asynchronous().await;
     let dir = cluster.nodes[0].dir.clone();
     let (script, last, done) = (dir.join("rewind"), dir.join("last"), dir.join("done"));
     let text = format!(
