@@ -26,7 +26,7 @@ async fn differences_are_found(cluster: &Cluster, primary: usize, standby: usize
         "CREATE EXTENSION citext; ALTER ROLE postgres SET synchronous_commit = on",
     )
     .await;
-    prints(cluster, "diff", 0, &format!("{name} is equal to the leader {leader}")).await;
+    prints(cluster, "diff", 0, &format!("the leader {leader}")).await;
     let profile = cluster.get(primary, "/profile").await.unwrap().json();
     assert_eq!(profile["values"]["library:citext"], "present", "{profile}");
 
@@ -75,6 +75,15 @@ async fn differences_are_found_on(major: u32) {
         json!({"postgresql": {"parameters": {"archive_mode": "on", "archive_command": "true %p"}}});
     let cluster = Cluster::start(options).await;
     let primary = ready(&cluster).await;
+    // The nodes share a machine, so the paths of their certificates differ.
+    let parameters = &cluster.nodes[primary].file()["postgresql"]["parameters"];
+    cluster.change_file(1 - primary, |file| {
+        for name in ["ssl_cert_file", "ssl_key_file"] {
+            file["postgresql"]["parameters"][name] = parameters[name].clone();
+        }
+    });
+    let [leader, name] = [primary, 1 - primary].map(|i| &cluster.nodes[i].name);
+    prints(&cluster, "diff", 0, &format!("{name} is equal to the leader {leader}")).await;
     differences_are_found(&cluster, primary, 1 - primary).await;
 }
 
