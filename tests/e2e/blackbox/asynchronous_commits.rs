@@ -99,5 +99,5 @@ async fn each_opt_out_is_named_with_its_repair(test: &mut NetworkTest) -> Expect
 }
 
 steps! {
-    quick: each_opt_out_is_named_with_its_repair;
+    full: each_opt_out_is_named_with_its_repair;
 }

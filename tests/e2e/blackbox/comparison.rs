@@ -154,6 +154,6 @@ async fn the_rules_of_an_included_file_are_compared(test: &mut NetworkTest) -> E
 }
 
 steps! {
-    quick: a_difference_counts_until_it_is_declared;
-    full: the_rules_of_an_included_file_are_compared;
+    full: a_difference_counts_until_it_is_declared,
+        the_rules_of_an_included_file_are_compared;
 }

@@ -221,6 +221,6 @@ async fn a_delayed_standby_is_healthy_after_a_switchover() {
 }
 
 steps! {
-    quick: the_replication_login_is_enough_to_follow;
-    full: a_reader_does_not_keep_a_standby_from_the_new_leader;
+    full: the_replication_login_is_enough_to_follow,
+        a_reader_does_not_keep_a_standby_from_the_new_leader;
 }

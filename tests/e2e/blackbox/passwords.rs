@@ -170,5 +170,5 @@ async fn passwords_change_in_any_order(test: &mut NetworkTest) -> Expected {
 }
 
 steps! {
-    quick: passwords_change_in_any_order;
+    full: passwords_change_in_any_order;
 }
