@@ -4,7 +4,6 @@
 //! The backup host of Barman is this machine. So a small script stands for ssh: it runs its command here.
 
 use super::options;
-use super::problems::shows;
 use super::restore::{command, now};
 use hathi_test_support::process::alive;
 use hathi_test_support::{Cluster, ClusterOptions, Store, osuser, postgresql, sql, yaml};
@@ -79,6 +78,28 @@ pub(super) async fn attempt(
 
 pub(super) fn words(text: &str) -> Vec<String> {
     text.split(' ').map(str::to_owned).collect()
+}
+
+fn replication_password(cluster: &Cluster) -> String {
+    let file = cluster.nodes[0].file();
+    let password = file["postgresql"]["authentication"]["replication"]["password"].as_str();
+    password.expect("a password").to_owned()
+}
+
+/// Returns the URL with which a client of the replication protocol logs in to node `i`.
+pub(super) fn replication_url(cluster: &Cluster, i: usize) -> String {
+    format!("postgres://replicator:{}@{}", replication_password(cluster), cluster.nodes[i].pg())
+}
+
+/// Copies node `i` into the directory `backups/base` of the cluster.
+pub(super) async fn take_base_backup(cluster: &Cluster, i: usize) {
+    let file = cluster.nodes[i].file();
+    let backup = format!(
+        "{}/pg_basebackup -c fast -N -D backups/base -d {}",
+        file["postgresql"]["bin_dir"].as_str().expect("a directory"),
+        replication_url(cluster, i)
+    );
+    run(cluster, &words(&backup), "").await;
 }
 
 pub(super) async fn execute(cluster: &Cluster, i: usize, text: &str) -> String {
@@ -281,7 +302,10 @@ async fn barman_makes_a_standby_and_restores_a_point_in_time() {
                 "user=barman",
                 format!("user={} password={}", sql::SUPERUSER, sql::SUPERUSER_PASSWORD),
             ),
-            ("user=streaming_barman", "user=replicator password=dummy-repl".into()),
+            (
+                "user=streaming_barman",
+                format!("user=replicator password={}", replication_password(&cluster)),
+            ),
         ],
     );
     let global = format!(
@@ -375,6 +399,8 @@ async fn a_script_that_fails_or_hangs_is_followed_by_the_next_method() {
     cluster.logged(0, "Failed to bootstrap cluster: bootstrap failed: exit status: 3").await;
     cluster.logged(0, "bootstrap: no luck").await;
 
+    // `hathi init` lets only the first member create the cluster.
+    cluster.change_file(1, |file| yaml::merge(file, &json!({"bootstrap": {"permit_file": null}})));
     cluster.start_agent(1);
     cluster.wait("the other member creates the cluster", || cluster.leader()).await;
     cluster.start_agent(0);
@@ -401,46 +427,4 @@ async fn a_script_that_fails_or_hangs_is_followed_by_the_next_method() {
         .await;
     let timeline = "SELECT timeline_id FROM pg_control_checkpoint()";
     assert_eq!(execute(&cluster, 1, timeline).await, "1", "the leader led all the time");
-}
-
-/// A switchover while the archive is out of reach leaves no gap in the archive.
-#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn a_switchover_without_the_archive_leaves_no_gap_in_it() {
-    let mut options = options(Store::Etcd { members: 1 });
-    options.nodes = 2;
-    let mut cluster = Cluster::prepare(options).await;
-    let archive = make_directory(&cluster, "archive");
-    let away = cluster.dir().join("away");
-    let command = format!("test ! -e {} && cp %p {}/%f", away.display(), archive.display());
-    let parameters = json!({"archive_mode": "on", "archive_command": command});
-    for i in 0..2 {
-        cluster.change_file(i, |file| {
-            yaml::merge(file, &json!({"postgresql": {"parameters": parameters}}));
-        });
-        cluster.start_agent(i);
-    }
-    let old = cluster.healthy().await;
-    std::fs::write(&away, "").expect("a file");
-    sql::query(cluster.nodes[old].pg(), "CREATE TABLE rows (n int)").await.expect("a table");
-    let mut segments = Vec::new();
-    for row in 1..4 {
-        insert(&cluster, old, row).await;
-        segments.push(execute(&cluster, old, "SELECT pg_walfile_name(pg_switch_wal())").await);
-    }
-    // The leader refuses a candidate that lags by a segment.
-    let end = execute(&cluster, old, "SELECT pg_current_wal_flush_lsn()").await;
-    shows(&cluster, 1 - old, &format!("SELECT pg_last_wal_receive_lsn() >= '{end}'"), "t").await;
-    let names = (&cluster.nodes[old].name, &cluster.nodes[1 - old].name);
-    let order = json!({"leader": names.0, "candidate": names.1});
-    cluster.switch_over(old, order).await;
-    assert_eq!(cluster.healthy().await, 1 - old, "{}", cluster.report());
-    let missing = |name: &&String| !archive.join(name).exists();
-    assert_eq!(segments.iter().filter(missing).count(), 3, "{segments:?}");
-    std::fs::remove_file(&away).expect("the file goes");
-    cluster
-        .wait("the segments in the archive", || async {
-            let left: Vec<_> = segments.iter().filter(missing).collect();
-            if left.is_empty() { Ok(()) } else { Err(format!("{left:?}")) }
-        })
-        .await;
 }

@@ -1,7 +1,9 @@
-//! The section `backup` with a script in place of a backup tool. backup_tools.rs and how_to have the real tools.
+//! The backups that the agents take. backup_tools.rs and how_to restore those of the real tools.
 
 use super::backup_tools::{make_directory, write_program};
 use super::options;
+use crate::network::network_test::NetworkTest;
+use crate::shared::{Expected, steps};
 use hathi_test_support::process::alive;
 use hathi_test_support::{Cluster, Store};
 use serde_json::json;
@@ -15,7 +17,7 @@ async fn shows(cluster: &Cluster, i: usize, command: &str, words: &str) {
     cluster.wait(words, probe).await;
 }
 
-/// The test waits a minute and a half for the end of a claim and for the pause after it.
+/// A script stands for the backup tool. The test waits a minute and a half for the end of a claim and for the pause after it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_backup_outlasts_a_failure_and_its_runner() {
     let mut options = options(Store::Etcd { members: 1 });
@@ -80,4 +82,19 @@ async fn a_backup_outlasts_a_failure_and_its_runner() {
     cluster.wait("the next attempt", fifth).await;
     shows(&cluster, leader, "doctor --all", "ok: backup: the last good backup began").await;
     assert_eq!(members(), [standby, standby, leader, standby, leader]);
+}
+
+async fn a_requested_backup_is_listed_and_disturbs_no_client(test: &mut NetworkTest) -> Expected {
+    let (cluster, standby) = (&test.cluster, test.replica());
+    let (code, printed) = cluster.run_ctl(standby, "backup").await;
+    assert!(code == 0 && printed.contains("Success: backup"), "{printed}\n{}", cluster.report());
+    let (_, listed) = cluster.run_ctl(standby, "backup --list").await;
+    let row = listed.lines().rfind(|line| line.contains("| request")).unwrap_or_default();
+    let leader = &cluster.nodes[test.primary].name;
+    assert!(row.contains(leader) && row.contains("succeeded: "), "{listed}");
+    Expected::CALM
+}
+
+steps! {
+    quick: a_requested_backup_is_listed_and_disturbs_no_client;
 }

@@ -1,6 +1,8 @@
 //! Slots, subscriptions and receivers of WAL in an upgrade and in a restore. The statements are those of docs/consumers.md.
 
-use super::backup_tools::{attempt, execute, make_directory, run, words, write_program};
+use super::backup_tools::{
+    attempt, execute, make_directory, replication_url, run, take_base_backup, words, write_program,
+};
 use super::options;
 use super::restore::{command, now};
 use super::upgrade::{is_refused, request, upgrade};
@@ -77,7 +79,8 @@ fn example(section: &str, number: usize, publisher: Server<'_>, table: &str) -> 
 }
 
 fn logical(nodes: usize) -> ClusterOptions {
-    let mut options = options(Store::Etcd { members: 1 });
+    // With the embedded store, two members would need a witness.
+    let mut options = options(if nodes == 1 { Store::Raft } else { Store::Etcd { members: 1 } });
     options.nodes = nodes;
     options.dcs = json!({"postgresql": {"parameters": {"wal_level": "logical", "wal_retrieve_retry_interval": "500ms"}}});
     options
@@ -155,12 +158,12 @@ async fn a_major_upgrade_waits_for_the_failover_slot_from_18_to_19() {
 /// Starts `pg_receivewal` with a new slot and an empty directory, and waits until it streams.
 async fn start_receiver(server: Server<'_>, directory: &str) -> Process {
     server.run(&example(RECEIVER, 1, server, "orders")).await;
-    let (cluster, place) = (server.cluster, server.cluster.nodes[server.node].pg());
+    let cluster = server.cluster;
     let mut receiver = std::process::Command::new(format!("{}/pg_receivewal", yaml::bin_dir()));
     receiver
         .args(["--no-loop", "--slot=barman", "--directory"])
         .arg(make_directory(cluster, directory));
-    receiver.arg(format!("--dbname=postgres://replicator:dummy-repl@{place}"));
+    receiver.arg(format!("--dbname={}", replication_url(cluster, server.node)));
     let receiver = Process::start(receiver, &cluster.dir().join(format!("{directory}.log")));
     let streams = "SELECT 1 FROM pg_stat_replication WHERE application_name = 'pg_receivewal' AND state = 'streaming'";
     server.value(streams).await;
@@ -206,12 +209,7 @@ async fn the_consumers_of_a_restored_cluster_start_again() {
     other.subscribe(own, "orders", "WITH (create_slot = false)").await;
     own.subscribe(other, "prices", "").await;
     let _first = start_receiver(own, "wal-1").await;
-    let (dir, place) = (cluster.dir().display(), cluster.nodes[0].pg());
-    let backup = format!(
-        "{}/pg_basebackup -c fast -N -D {dir}/backups/base -d postgres://replicator:dummy-repl@{place}",
-        yaml::bin_dir()
-    );
-    run(&cluster, &words(&backup), "").await;
+    take_base_backup(&cluster, 0).await;
     let insert = async |row: u32| {
         own.run(&format!("INSERT INTO orders VALUES ({row})")).await;
         other.run(&format!("INSERT INTO prices VALUES ({row})")).await;

@@ -1,9 +1,10 @@
 //! `hathi ctl restore` with a method of the user's own: a base backup and an archive in two directories.
 
 use super::backup_tools::{
-    attempt, execute, has_rows, insert, make_directory, run, words, write_program,
+    attempt, execute, has_rows, insert, make_directory, run, take_base_backup, words, write_program,
 };
 use super::options;
+use hathi_test_support::fast_failover::looks_ready;
 use hathi_test_support::process::alive;
 use hathi_test_support::{Cluster, Store, osuser, sql, yaml};
 use serde_json::{Value, json};
@@ -61,11 +62,17 @@ async fn runs_of_method(cluster: &Cluster, count: usize) -> Vec<u32> {
     cluster.wait(&format!("{count} runs of the method"), probe).await
 }
 
-/// Returns what restores have left beside the data directory of a node.
-fn beside_data(cluster: &Cluster, i: usize) -> Vec<PathBuf> {
-    let entries = std::fs::read_dir(&cluster.nodes[i].dir).expect("the node's directory").flatten();
-    let left = entries.filter(|entry| entry.file_name().to_string_lossy().starts_with("data."));
-    left.map(|entry| entry.path()).collect()
+/// Returns what restores and upgrades have left beside the data directory of a node.
+pub(super) fn beside_data(cluster: &Cluster, i: usize) -> Vec<PathBuf> {
+    let node = &cluster.nodes[i];
+    let prefix = format!("{}.", node.data().display());
+    let permanent = ["raft", "pgpass", "users"].map(|it| node.data().with_extension(it));
+    let entries = std::fs::read_dir(&node.dir).expect("the node's directory").flatten();
+    let is_left = |path: &PathBuf| {
+        let text = path.to_string_lossy();
+        (text.starts_with(&prefix) || text.contains(".before-")) && !permanent.contains(path)
+    };
+    entries.map(|entry| entry.path()).filter(is_left).collect()
 }
 
 async fn all_have_rows(cluster: &Cluster, rows: &str) -> usize {
@@ -116,14 +123,9 @@ async fn cluster_with_backup(store: Store) -> (Cluster, usize, [String; 2]) {
         cluster.change_file(i, |file| yaml::merge(file, &change));
         cluster.start_agent(i);
     }
-    let leader = cluster.healthy().await;
-    let source = cluster.nodes[leader].pg();
-    sql::query(source, "CREATE TABLE rows (n int)").await.expect("a table");
-    let backup = format!(
-        "{}/pg_basebackup -c fast -N -D {dir}/backups/base -d postgres://replicator:dummy-repl@{source}",
-        yaml::bin_dir()
-    );
-    run(&cluster, &words(&backup), "").await;
+    let leader = cluster.wait("standbys that may take over", || looks_ready(&cluster)).await;
+    sql::query(cluster.nodes[leader].pg(), "CREATE TABLE rows (n int)").await.expect("a table");
+    take_base_backup(&cluster, leader).await;
     let mut times = [String::new(), String::new()];
     for (row, time) in (1..).zip(&mut times) {
         insert(&cluster, leader, row).await;
@@ -145,10 +147,10 @@ async fn back_and_forth(store: Store) {
         pods.api("PATCH", &path, Some(&json!({"metadata": {"annotations": null}}))).expect("a Pod");
     }
     let leader = cluster.another_leader(absent).await;
-    let change = json!({"synchronous_mode": true, "failsafe_mode": true, "postgresql": {"parameters": {"work_mem": "7MB"}}});
+    let change = json!({"failsafe_mode": true, "postgresql": {"parameters": {"work_mem": "7MB"}}});
     patch_config(&cluster, leader, change).await;
     let is_synchronous = || async {
-        let count = "SELECT count(*) FROM pg_stat_replication WHERE sync_state = 'sync'";
+        let count = "SELECT count(*) FROM pg_stat_replication WHERE sync_state = 'quorum'";
         let count = sql::value(cluster.nodes[cluster.leader().await?].pg(), count).await?;
         if count == "1" { Ok(()) } else { Err(count) }
     };
@@ -189,11 +191,6 @@ async fn back_and_forth(store: Store) {
     assert_eq!(all_have_rows(&cluster, "1 2 9").await, absent, "{}", cluster.report());
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn the_cluster_goes_back_in_time_and_forth_again() {
-    back_and_forth(Store::Raft).await;
-}
-
 macro_rules! on_stores {
     ($($name:ident: $store:expr,)*) => {
         $(#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
@@ -203,83 +200,43 @@ macro_rules! on_stores {
     };
 }
 
-on_stores! {
-    on_etcd: Store::Etcd { members: 1 },
-    on_consul: Store::Consul { members: 1 },
-    on_zookeeper: Store::ZooKeeper { members: 1 },
-    on_redis: Store::Redis,
-    on_kubernetes: Store::Kubernetes { endpoints: true },
-}
+mod quick {
+    use super::*;
 
-/// The command and the agents are killed at each step, and the restore is finished.
-#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn a_restore_that_is_killed_at_each_step_is_finished() {
-    let (mut cluster, leader, [first, _]) = cluster_with_backup(Store::Raft).await;
-    // A leader that is killed archives nothing more.
-    let last = execute(&cluster, leader, "SELECT pg_walfile_name(pg_switch_wal())").await;
-    let is_archived =
-        format!("SELECT 1 / (last_archived_wal >= '{last}')::int FROM pg_stat_archiver");
-    cluster.wait("the archive", || sql::value(cluster.nodes[leader].pg(), &is_archived)).await;
-    let arguments = format!("--time {first} --force");
-    let restart = |cluster: &mut Cluster, nodes: &[usize]| {
-        nodes.iter().for_each(|i| cluster.kill_agent(*i));
-        nodes.iter().for_each(|i| cluster.start_agent(*i));
-    };
-    switch(&cluster, "holds-copy", true);
-    switch(&cluster, "holds-wal", true);
-
-    // A frozen member keeps the check from ending.
-    let standby = (leader + 1) % 3;
-    cluster.freeze_node(standby);
-    let checking = start_command(&cluster, &arguments);
-    let has_record = || async {
-        let all = operations(&cluster, leader).await?;
-        if all["restore"]["step"] == "checking" { Ok(()) } else { Err(all.to_string()) }
-    };
-    cluster.wait("the check", has_record).await;
-    kill(checking);
-    cluster.thaw_node(standby);
-    assert_eq!(all_have_rows(&cluster, "1 2 3").await, leader);
-
-    let stopping = start_command(&cluster, &arguments);
-    cluster.logged(leader, "stopping PostgreSQL for the restore").await;
-    kill(stopping);
-    restart(&mut cluster, &[leader]);
-
-    // The data directory now looks like a whole backup, and has no target.
-    let copying = runs_of_method(&cluster, 1).await[0];
-    restart(&mut cluster, &[0, 1, 2]);
-    runs_of_method(&cluster, 2).await;
-    assert!(!alive(copying), "the first command still runs");
-    is_refused(&cluster, "--method mine", "is under way").await;
-
-    switch(&cluster, "holds-copy", false);
-    let replays = cluster.dir().join("notes/replays");
-    cluster
-        .wait("the replay", || async { replays.metadata().map_err(|why| why.to_string()) })
-        .await;
-    restart(&mut cluster, &[leader]);
-    cluster.logged(leader, "is recovering: the bootstrap goes on").await;
-    assert!(cluster.leader().await.is_err(), "{}", cluster.report());
-    switch(&cluster, "holds-wal", false);
-
-    for (node, line) in [
-        (leader, "the backup is recovered"),
-        (leader, "taking over with the restored data"),
-        (standby, "setting the old data aside"),
-    ] {
-        cluster.logged(node, line).await;
-        restart(&mut cluster, &[node]);
+    on_stores! {
+        the_cluster_goes_back_in_time_and_forth_again: Store::Raft,
     }
-    restore(&cluster, &arguments).await;
-    all_have_rows(&cluster, "1").await;
-    runs_of_method(&cluster, 2).await;
-    assert_eq!([0, 1, 2].map(|i| beside_data(&cluster, i).len()), [1; 3]);
+}
+
+mod long {
+    use super::*;
+
+    on_stores! {
+        on_etcd: Store::Etcd { members: 1 },
+        on_consul: Store::Consul { members: 1 },
+        on_zookeeper: Store::ZooKeeper { members: 1 },
+        on_redis: Store::Redis,
+        on_kubernetes: Store::Kubernetes { endpoints: true },
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn a_restore_that_is_refused_fails_or_is_cancelled_changes_nothing() {
+async fn a_restore_changes_nothing_or_is_finished() {
     let (mut cluster, leader, [first, _]) = cluster_with_backup(Store::Raft).await;
+    a_restore_that_is_refused_fails_or_is_cancelled_changes_nothing(&mut cluster, leader, &first)
+        .await;
+    cluster.forget_logs();
+    for note in ["notes/runs", "notes/replays"] {
+        std::fs::remove_file(cluster.dir().join(note)).expect("a note of the method");
+    }
+    a_restore_that_is_killed_at_each_step_is_finished(&mut cluster, &first).await;
+}
+
+async fn a_restore_that_is_refused_fails_or_is_cancelled_changes_nothing(
+    cluster: &mut Cluster,
+    leader: usize,
+    first: &str,
+) {
     let time = format!("--time {first}");
     let (standby, postmaster) = ((leader + 1) % 3, cluster.nodes[leader].postmaster());
     cluster.tag(standby, &json!({"nofailover": true})).await;
@@ -290,53 +247,121 @@ async fn a_restore_that_is_refused_fails_or_is_cancelled_changes_nothing() {
         (format!("{time} --member {}", cluster.nodes[standby].name), "forbid it to lead"),
         (time.clone(), "Aborted restore"),
     ] {
-        is_refused(&cluster, &arguments, expected).await;
+        is_refused(cluster, &arguments, expected).await;
     }
     assert_eq!(cluster.nodes[leader].postmaster(), postmaster);
 
     let unlogged = "CREATE UNLOGGED TABLE kept AS SELECT 7 AS n";
     sql::query(cluster.nodes[leader].pg(), unlogged).await.expect("a table");
-    switch(&cluster, "fails", true);
-    is_refused(&cluster, &format!("{time} --force"), "goes on with its old data: bootstrap failed")
+    switch(cluster, "fails", true);
+    is_refused(cluster, &format!("{time} --force"), "goes on with its old data: bootstrap failed")
         .await;
-    switch(&cluster, "fails", false);
-    assert_eq!(all_have_rows(&cluster, "1 2 3").await, leader, "{}", cluster.report());
-    is_refused(&cluster, "--time 2020-01-01 --force", "the backup is newer than the target").await;
-    assert_eq!(all_have_rows(&cluster, "1 2 3").await, leader, "{}", cluster.report());
-    assert_eq!(execute(&cluster, leader, "SELECT n FROM kept").await, "7");
-    patch_config(&cluster, leader, json!({"pause": true})).await;
-    is_refused(&cluster, &format!("{time} --force"), "the cluster is paused").await;
-    patch_config(&cluster, leader, json!({"pause": null})).await;
+    switch(cluster, "fails", false);
+    assert_eq!(all_have_rows(cluster, "1 2 3").await, leader, "{}", cluster.report());
+    is_refused(cluster, "--time 2020-01-01 --force", "the backup is newer than the target").await;
+    assert_eq!(all_have_rows(cluster, "1 2 3").await, leader, "{}", cluster.report());
+    assert_eq!(execute(cluster, leader, "SELECT n FROM kept").await, "7");
+    patch_config(cluster, leader, json!({"pause": true})).await;
+    is_refused(cluster, &format!("{time} --force"), "the cluster is paused").await;
+    patch_config(cluster, leader, json!({"pause": null})).await;
 
     // No transaction ends after this time, so the recovery does not find it.
-    insert(&cluster, leader, 4).await;
+    insert(cluster, leader, 4).await;
     is_refused(
-        &cluster,
-        &format!("--time {} --force", now(&cluster, leader).await),
+        cluster,
+        &format!("--time {} --force", now(cluster, leader).await),
         "recovery ended before configured recovery target was reached",
     )
     .await;
-    let leader = all_have_rows(&cluster, "1 2 3 4").await;
+    let leader = all_have_rows(cluster, "1 2 3 4").await;
 
     // The other members go on without the one that restored, and that one undoes its work when it returns.
-    insert(&cluster, leader, 5).await;
-    switch(&cluster, "holds-copy", true);
-    let watching = start_command(&cluster, &format!("{time} --force"));
-    let copying = runs_of_method(&cluster, 4).await[3];
+    insert(cluster, leader, 5).await;
+    switch(cluster, "holds-copy", true);
+    let watching = start_command(cluster, &format!("{time} --force"));
+    let copying = runs_of_method(cluster, 4).await[3];
     cluster.kill_agent(leader);
-    restore(&cluster, "--cancel").await;
+    restore(cluster, "--cancel").await;
     kill(watching);
     cluster.another_leader(leader).await;
     cluster.start_agent(leader);
-    all_have_rows(&cluster, "1 2 3 4 5").await;
+    all_have_rows(cluster, "1 2 3 4 5").await;
     assert!(!alive(copying), "the command still runs");
 
-    let watching = start_command(&cluster, &format!("{time} --force"));
-    runs_of_method(&cluster, 5).await;
-    restore(&cluster, "--cancel").await;
+    let watching = start_command(cluster, &format!("{time} --force"));
+    runs_of_method(cluster, 5).await;
+    restore(cluster, "--cancel").await;
     kill(watching);
-    all_have_rows(&cluster, "1 2 3 4 5").await;
-    assert_eq!([0, 1, 2].map(|i| beside_data(&cluster, i).len()), [0; 3]);
+    all_have_rows(cluster, "1 2 3 4 5").await;
+    assert_eq!([0, 1, 2].map(|i| beside_data(cluster, i).len()), [0; 3]);
+    cluster.tag(standby, &json!({})).await;
+}
+
+/// The command and the agents are killed at each step, and the restore is finished.
+async fn a_restore_that_is_killed_at_each_step_is_finished(cluster: &mut Cluster, first: &str) {
+    let leader = cluster.wait("standbys that may take over", || looks_ready(cluster)).await;
+    // A leader that is killed archives nothing more.
+    let finish =
+        "SELECT pg_walfile_name(pg_switch_wal()) FROM pg_logical_emit_message(false, '', '')";
+    let last = execute(cluster, leader, finish).await;
+    let is_archived =
+        format!("SELECT 1 / (last_archived_wal >= '{last}')::int FROM pg_stat_archiver");
+    cluster.wait("the archive", || sql::value(cluster.nodes[leader].pg(), &is_archived)).await;
+    let arguments = format!("--time {first} --force");
+    let restart = |cluster: &mut Cluster, nodes: &[usize]| {
+        nodes.iter().for_each(|i| cluster.kill_agent(*i));
+        nodes.iter().for_each(|i| cluster.start_agent(*i));
+    };
+    switch(cluster, "holds-copy", true);
+    switch(cluster, "holds-wal", true);
+
+    // A frozen member keeps the check from ending.
+    let standby = (leader + 1) % 3;
+    cluster.freeze_node(standby);
+    let checking = start_command(cluster, &arguments);
+    let has_record = || async {
+        let all = operations(cluster, leader).await?;
+        if all["restore"]["step"] == "checking" { Ok(()) } else { Err(all.to_string()) }
+    };
+    cluster.wait("the check", has_record).await;
+    kill(checking);
+    cluster.thaw_node(standby);
+    assert_eq!(all_have_rows(cluster, "1 2 3 4 5").await, leader);
+
+    let stopping = start_command(cluster, &arguments);
+    cluster.logged(leader, "stopping PostgreSQL for the restore").await;
+    kill(stopping);
+    restart(cluster, &[leader]);
+
+    // The data directory now looks like a whole backup, and has no target.
+    let copying = runs_of_method(cluster, 1).await[0];
+    restart(cluster, &[0, 1, 2]);
+    runs_of_method(cluster, 2).await;
+    assert!(!alive(copying), "the first command still runs");
+    is_refused(cluster, "--method mine", "is under way").await;
+
+    switch(cluster, "holds-copy", false);
+    let replays = cluster.dir().join("notes/replays");
+    cluster
+        .wait("the replay", || async { replays.metadata().map_err(|why| why.to_string()) })
+        .await;
+    restart(cluster, &[leader]);
+    cluster.logged(leader, "is recovering: the bootstrap goes on").await;
+    assert!(cluster.leader().await.is_err(), "{}", cluster.report());
+    switch(cluster, "holds-wal", false);
+
+    for (node, line) in [
+        (leader, "the backup is recovered"),
+        (leader, "taking over with the restored data"),
+        (standby, "setting the old data aside"),
+    ] {
+        cluster.logged(node, line).await;
+        restart(cluster, &[node]);
+    }
+    restore(cluster, &arguments).await;
+    all_have_rows(cluster, "1").await;
+    runs_of_method(cluster, 2).await;
+    assert_eq!([0, 1, 2].map(|i| beside_data(cluster, i).len()), [1; 3]);
 }
 
 /// Without a time, the whole archive is replayed. The latest timeline of the archive is not followed, because it is

@@ -1,6 +1,8 @@
 //! An upgrade, new copies and a restore in a row, on members whose WAL is in a directory of its own.
 
-use super::backup_tools::{execute, has_rows, insert, make_directory, run, words, write_program};
+use super::backup_tools::{
+    execute, has_rows, insert, make_directory, run, take_base_backup, words, write_program,
+};
 use super::options;
 use super::restore::{command, now};
 use super::upgrade::upgrade;
@@ -52,13 +54,8 @@ async fn an_upgrade_is_undone_by_a_restore_and_made_again() {
         cluster.wait("a leader", || cluster.leader()).await;
     }
     cluster.healthy().await;
-    let source = cluster.nodes[0].pg();
-    sql::query(source, "CREATE TABLE rows (n int)").await.expect("a table");
-    let backup = format!(
-        "{}/pg_basebackup -c fast -N -D {dir}/backups/base -d postgres://replicator:dummy-repl@{source}",
-        hathi_test_support::postgresql::programs(15).display()
-    );
-    run(&cluster, &words(&backup), "").await;
+    sql::query(cluster.nodes[0].pg(), "CREATE TABLE rows (n int)").await.expect("a table");
+    take_base_backup(&cluster, 0).await;
     insert(&cluster, 0, 1).await;
     let time = now(&cluster, 0).await;
     insert(&cluster, 0, 2).await;

@@ -3,12 +3,12 @@
 use super::backup_tools::{attempt, execute, make_directory, run, words, write_program};
 use super::faults::leads;
 use super::options;
-use super::restore::operations;
-use hathi_test_support::fast_failover::looks_armed;
+use super::restore::{beside_data, operations};
+use hathi_test_support::fast_failover::looks_ready;
 use hathi_test_support::process::Process;
 use hathi_test_support::wait::PATIENCE;
 use hathi_test_support::writers::TABLE;
-use hathi_test_support::{Cluster, ClusterOptions, Store, Writers, postgresql, sql, yaml};
+use hathi_test_support::{Cluster, Store, Writers, postgresql, sql, yaml};
 use serde_json::json;
 use std::path::PathBuf;
 use std::time::{Duration, Instant, UNIX_EPOCH};
@@ -17,7 +17,7 @@ const ETCD: Store = Store::Etcd { members: 1 };
 
 /// Tables of the kinds that pg_upgrade treats differently, with changes that leave maps, dead rows and a multixact.
 const SCHEMA: &[&str] = &[
-    "CREATE EXTENSION amcheck",
+    "CREATE EXTENSION IF NOT EXISTS amcheck",
     "CREATE TABLE plain (id serial PRIMARY KEY, text text)",
     "INSERT INTO plain (text) SELECT repeat(md5(n::text), n % 400) FROM generate_series(1, 3000) n",
     "VACUUM FULL plain",
@@ -69,19 +69,21 @@ async fn statement(cluster: &Cluster, i: usize, text: &str) {
         .unwrap_or_else(|why| panic!("{text}: {why}\n{}", cluster.report()));
 }
 
-/// Waits for a healthy cluster, and fills it. Returns its leader and its contents.
+/// Waits until the standbys may take over, if there are any. Returns the leader.
+async fn ready(cluster: &Cluster) -> usize {
+    if cluster.nodes.len() == 1 {
+        return cluster.healthy().await;
+    }
+    cluster.wait("standbys that may take over", || looks_ready(cluster)).await
+}
+
+/// Waits until the cluster is ready, and fills it. Returns its leader and its contents.
 async fn fill(cluster: &Cluster) -> (usize, String) {
-    let leader = cluster.healthy().await;
+    let leader = ready(cluster).await;
     for text in SCHEMA {
         statement(cluster, leader, text).await;
     }
     (leader, execute(cluster, leader, CONTENTS).await)
-}
-
-fn quorum(store: Store) -> ClusterOptions {
-    let mut options = options(store);
-    options.dcs = json!({"synchronous_mode": "quorum"});
-    options
 }
 
 /// Waits until the node runs this version with these contents, and has pg_amcheck read all of its tables and indexes.
@@ -117,18 +119,8 @@ async fn all_are_whole(cluster: &Cluster, major: u32, contents: &str) -> usize {
     leader
 }
 
-/// Returns the names that upgrades have left beside the data directories, without their ids.
-fn leftovers(cluster: &Cluster) -> Vec<String> {
-    let entries = cluster
-        .nodes
-        .iter()
-        .flat_map(|node| std::fs::read_dir(&node.dir).expect("a node's directory").flatten());
-    let names = entries.map(|entry| entry.file_name().to_string_lossy().into_owned());
-    let is_left = |name: &String| name.starts_with("data.") || name.contains(".before-");
-    names
-        .filter(is_left)
-        .map(|name| name.split('-').next().unwrap_or_default().to_owned())
-        .collect()
+fn leftovers(cluster: &Cluster) -> Vec<PathBuf> {
+    (0..cluster.nodes.len()).flat_map(|i| beside_data(cluster, i)).collect()
 }
 
 async fn nothing_is_left(cluster: &Cluster) {
@@ -183,13 +175,20 @@ async fn promote_and_write(cluster: &Cluster, from: usize) {
     }
 }
 
-/// Replaces `/config` through this node again and again, and counts the changes that were stored. Never ends.
+/// Replaces `/config` through this node after each change of the upgrade's record, and counts the changes that were
+/// stored. Never ends.
 async fn replace_config(cluster: &Cluster, i: usize, stored: &mut u32) {
     let mut config = cluster.get(i, "/config").await.expect("an answer").json();
+    let mut handled = None;
     loop {
-        config["max_timelines_history"] = json!(1000 + *stored);
-        let answer = cluster.send(i, "PUT", "/config", config.clone()).await;
-        *stored += u32::from(answer.is_ok_and(|it| it.status == 200));
+        let record = operations(cluster, i).await.ok();
+        if record != handled {
+            config["max_timelines_history"] = json!(1000 + *stored);
+            let answer = cluster.send(i, "PUT", "/config", config.clone()).await;
+            if answer.is_ok_and(|it| it.status == 200) {
+                (*stored, handled) = (*stored + 1, record);
+            }
+        }
         tokio::time::sleep(Duration::from_millis(300)).await;
     }
 }
@@ -197,14 +196,11 @@ async fn replace_config(cluster: &Cluster, i: usize, stored: &mut u32) {
 /// An operator replaces `/config` meanwhile. The check changes nothing, the upgrade loses no row and copies no standby,
 /// and agents that start again find the new programs. A standby can take over afterwards.
 async fn under_writers(store: Store, from: u32, to: u32) {
-    let mut options = quorum(store).postgresql(from);
-    options.dcs["fast_failover"] = json!("on");
-    let mut cluster = Cluster::start(options).await;
+    let mut cluster = Cluster::start(options(store).postgresql(from)).await;
     let (leader, contents) = fill(&cluster).await;
     let standby = (leader + 1) % 3;
     statement(&cluster, standby, "ALTER SYSTEM SET work_mem = '7MB'").await;
     mark_data(&cluster);
-    cluster.wait("an armed cluster", || looks_armed(&cluster)).await;
     let writers = Writers::start(&cluster).await;
 
     let mut changes = 0;
@@ -239,10 +235,10 @@ async fn under_writers(store: Store, from: u32, to: u32) {
 
     cluster.kill_node(standby);
     cluster.start_agent(standby);
-    cluster.healthy().await;
+    ready(&cluster).await;
     promote_and_write(&cluster, leader).await;
     run(&cluster, &ctl(&cluster, "upgrade --finish --force"), "").await;
-    assert_eq!(leftovers(&cluster), [""; 0]);
+    assert_eq!(leftovers(&cluster), Vec::<PathBuf>::new());
     all_are_whole(&cluster, to, &contents).await;
 }
 
@@ -255,15 +251,26 @@ macro_rules! upgrades {
     };
 }
 
-// The new version must not be an earlier release, by date, than the old one. These pairs of the installed ones are not.
-upgrades! {
-    a_cluster_is_upgraded_under_writers: Store::Raft, 15, 17;
-    on_etcd_from_13: ETCD, 13, 15;
-    on_consul_from_14: Store::Consul { members: 1 }, 14, 17;
-    on_zookeeper_from_16_to_18: Store::ZooKeeper { members: 1 }, 16, 18;
-    on_redis_from_16: Store::Redis, 16, 17;
-    on_kubernetes: Store::Kubernetes { endpoints: true }, 15, 17;
-    on_etcd_v2_from_18_to_19: Store::EtcdV2 { members: 1 }, 18, 19;
+mod quick {
+    use super::*;
+
+    upgrades! {
+        a_cluster_is_upgraded_under_writers: Store::Raft, 15, 17;
+    }
+}
+
+mod long {
+    use super::*;
+
+    // The new version must not be an earlier release, by date, than the old one. These pairs of the installed ones are not.
+    upgrades! {
+        on_etcd_from_13: ETCD, 13, 15;
+        on_consul_from_14: Store::Consul { members: 1 }, 14, 17;
+        on_zookeeper_from_16_to_18: Store::ZooKeeper { members: 1 }, 16, 18;
+        on_redis_from_16: Store::Redis, 16, 17;
+        on_kubernetes: Store::Kubernetes { endpoints: true }, 15, 17;
+        on_etcd_v2_from_18_to_19: Store::EtcdV2 { members: 1 }, 18, 19;
+    }
 }
 
 /// A tablespace and the WAL elsewhere, the configuration outside of the data directory as on Debian, a cascade, no
@@ -410,7 +417,7 @@ async fn standbys_run(cluster: &Cluster, leader: usize, major: u32) {
 /// lost row.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_killed_agent_or_a_failure_leads_back() {
-    let mut cluster = Cluster::start(quorum(Store::Raft)).await;
+    let mut cluster = Cluster::start(options(Store::Raft)).await;
     let (leader, contents) = fill(&cluster).await;
     let request = slow_programs(&cluster);
     mark_data(&cluster);
@@ -459,14 +466,12 @@ async fn a_killed_agent_or_a_failure_leads_back() {
 /// after it. The former leader joins without a copy.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_standby_takes_over_before_and_after_the_decision() {
-    let mut options = quorum(ETCD);
-    options.dcs["fast_failover"] = json!("on");
-    let mut cluster = Cluster::start(options).await;
+    let mut cluster = Cluster::start(options(ETCD)).await;
     let (mut leader, contents) = fill(&cluster).await;
     let request = slow_programs(&cluster);
     let writers = Writers::start(&cluster).await;
     for (point, major) in [("pg_ctl", 15), ("hook", 17)] {
-        cluster.wait("an armed cluster", || looks_armed(&cluster)).await;
+        ready(&cluster).await;
         let _command = start_until(&cluster, &request, point).await;
         standbys_run(&cluster, leader, 17).await;
         cluster.kill_node(leader);
@@ -514,24 +519,21 @@ async fn members_with_old_data_join_later() {
     run(&cluster, &ctl(&cluster, "upgrade --finish --force"), "").await;
     all_are_whole(&cluster, 17, &contents).await;
     assert_eq!((was_copied(&cluster, held_back), was_copied(&cluster, absent)), (false, true));
-    assert_eq!(leftovers(&cluster), [""; 0]);
+    assert_eq!(leftovers(&cluster), Vec::<PathBuf>::new());
 }
 
 /// The cluster returns to the data of the standby that was held back, and can be upgraded again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn an_upgrade_is_rolled_back() {
-    let cluster = Cluster::start(quorum(Store::Raft)).await;
+    let cluster = Cluster::start(options(Store::Raft)).await;
     let (leader, contents) = fill(&cluster).await;
     let held_back = (leader + 1) % 3;
-    cluster
-        .wait("two voters", || hathi_test_support::fast_failover::looks_protected(&cluster))
-        .await;
     upgrade(&cluster, 17, &format!("--hold-back {}", cluster.nodes[held_back].name)).await;
     statement(&cluster, leader, "DELETE FROM plain").await;
     run(&cluster, &ctl(&cluster, "upgrade --rollback --force"), "").await;
     assert_eq!(all_are_whole(&cluster, 15, &contents).await, held_back);
     run(&cluster, &ctl(&cluster, "upgrade --finish --force"), "").await;
-    assert_eq!(leftovers(&cluster), [""; 0]);
+    assert_eq!(leftovers(&cluster), Vec::<PathBuf>::new());
     upgrade(&cluster, 17, "").await;
     all_are_whole(&cluster, 17, &contents).await;
 }
@@ -613,10 +615,11 @@ async fn obstacles_are_named_before_the_stop() {
     assert_eq!(stranger.expect("an answer").status, 403);
 }
 
-/// Debian builds the two versions with different releases of ICU, and pg_prewarm has a worker.
+/// Debian builds the two versions with different releases of ICU, and pg_prewarm has a worker. A mark without an archive
+/// is no obstacle.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn the_check_uses_the_real_rules_and_warns_of_indexes() {
-    let mut options = options(ETCD);
+    let mut options = options(Store::Raft);
     options.nodes = 1;
     options.dcs = json!({"postgresql": {"parameters": {"shared_preload_libraries": "pg_prewarm"}}});
     let cluster = Cluster::start(options).await;
@@ -630,6 +633,10 @@ async fn the_check_uses_the_real_rules_and_warns_of_indexes() {
     ] {
         statement(&cluster, leader, text).await;
     }
+    let (_, contents) = fill(&cluster).await;
+    // PostgreSQL keeps the marks of an archiver that was turned off.
+    let mark = cluster.nodes[leader].data().join("pg_wal/archive_status/00000001.history.ready");
+    std::fs::File::create(mark).and_then(|it| it.set_modified(UNIX_EPOCH)).expect("an old mark");
     // PostgreSQL 15 takes this for the name of a user, and 16 and later for a regular expression.
     let ident = cluster.nodes[leader].data().join("pg_ident.conf");
     std::fs::write(&ident, "staff anna /(\n").expect("a mapping");
@@ -651,11 +658,9 @@ async fn the_check_uses_the_real_rules_and_warns_of_indexes() {
         assert!(plan.contains(text) && result.contains(text), "{text}: {printed}");
     }
     assert!(!printed.contains("unaffected"), "{printed}");
-    let mut beside = std::fs::read_dir(&cluster.nodes[leader].dir).expect("a directory").flatten();
-    let old = beside.find(|it| it.file_name().to_string_lossy().starts_with("data.old-"));
+    let old = leftovers(&cluster).into_iter().find(|it| it.to_string_lossy().contains(".old-"));
     // The last server on the old data was that of pg_upgrade.
-    let started =
-        std::fs::read_to_string(old.expect("the old data").path().join("postmaster.opts"));
+    let started = std::fs::read_to_string(old.expect("the old data").join("postmaster.opts"));
     assert!(started.expect("its options").contains("max_worker_processes=0"));
     let workers =
         "SELECT count(*) FROM pg_stat_activity WHERE backend_type = 'logical replication launcher'";
@@ -664,12 +669,14 @@ async fn the_check_uses_the_real_rules_and_warns_of_indexes() {
         sql::value(place, workers).await.and_then(|it| if it == "1" { Ok(()) } else { Err(it) })
     };
     cluster.wait("the workers of the real server", runs).await;
+    statement(&cluster, leader, "ALTER EXTENSION amcheck UPDATE").await;
+    all_are_whole(&cluster, 17, &contents).await;
 }
 
 /// An archive that begins to hang after the check ends the upgrade, and gets all WAL later.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn wal_that_is_not_archived_ends_the_upgrade() {
-    let mut options = options(ETCD);
+    let mut options = options(Store::Raft);
     options.nodes = 1;
     let command = "while test -e ../../holds-archive; do sleep 0.1; done; cp %p ../../archive";
     options.dcs =
@@ -688,19 +695,6 @@ async fn wal_that_is_not_archived_ends_the_upgrade() {
     go_on(&cluster, "archive");
     let is_archived = || async { archive.join(&last).exists().then_some(()).ok_or(last.clone()) };
     cluster.wait("the last WAL in the archive", is_archived).await;
-}
-
-/// PostgreSQL keeps the marks of an archiver that was turned off.
-#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn a_mark_without_an_archive_is_no_obstacle() {
-    let mut options = options(ETCD);
-    options.nodes = 1;
-    let cluster = Cluster::start(options).await;
-    let (leader, contents) = fill(&cluster).await;
-    let mark = cluster.nodes[leader].data().join("pg_wal/archive_status/00000001.history.ready");
-    std::fs::File::create(mark).and_then(|it| it.set_modified(UNIX_EPOCH)).expect("an old mark");
-    upgrade(&cluster, 17, "").await;
-    all_are_whole(&cluster, 17, &contents).await;
 }
 
 /// From PostgreSQL 17 on a consumer goes on, and receives every row once.

@@ -25,12 +25,20 @@ macro_rules! on_each_version {
 
 on_each_version! {
     postgresql_13 = 13,
-    postgresql_14 = 14,
-    postgresql_15 = 15,
-    postgresql_16 = 16,
-    postgresql_17 = 17,
-    postgresql_18 = 18,
     postgresql_19 = 19,
+}
+
+/// The versions between the oldest and the newest.
+mod long {
+    use super::*;
+
+    on_each_version! {
+        postgresql_14 = 14,
+        postgresql_15 = 15,
+        postgresql_16 = 16,
+        postgresql_17 = 17,
+        postgresql_18 = 18,
+    }
 }
 
 /// What a version does by itself, as its server reports it.
@@ -73,7 +81,8 @@ async fn life_of_a_cluster(major: u32) -> Vec<TableCell> {
     // A logical slot of 19 needs no other level.
     let level = if major < 19 { "logical" } else { "replica" };
     options.dcs = json!({
-        "synchronous_mode": true,
+        // A standby might take over from the killed server, which is to start again in place.
+        "fast_failover": "off",
         "postgresql": {"parameters": {"wal_level": level, "wal_retrieve_retry_interval": "500ms"}},
     });
     let cluster = Cluster::start(options).await;
@@ -93,7 +102,7 @@ async fn life_of_a_cluster(major: u32) -> Vec<TableCell> {
     done("Failover: a former primary with other data returns by `pg_rewind`");
     // The order that PostgreSQL alone would not survive.
     let (leader, standby) = (life.leader, life.standby());
-    life.limit(80, &[leader, standby]).await;
+    life.limit(120, &[leader, standby]).await;
     life.limit(50, &[standby, leader, standby]).await;
     done("`max_connections` is raised and lowered, whichever member restarts first");
     life.reinitialize().await;
@@ -148,9 +157,9 @@ impl Life {
 
     /// Waits until the standby is synchronous, for PostgreSQL and for the cluster.
     async fn synchronous(&self) {
-        self.until(self.leader, "SELECT sync_state FROM pg_stat_replication", "sync").await;
+        self.until(self.leader, "SELECT sync_state FROM pg_stat_replication", "quorum").await;
         let listed = || async {
-            let answer = self.cluster.get(self.standby(), "/sync").await?;
+            let answer = self.cluster.get(self.standby(), "/quorum").await?;
             if answer.status == 200 { Ok(()) } else { Err(answer.body) }
         };
         self.cluster.wait("a synchronous standby", listed).await;
@@ -216,9 +225,10 @@ impl Life {
         self.same_rows().await;
     }
 
-    /// Makes the other member take over from a primary with a row that it never sent.
+    /// Makes the other member take over from a primary with a row that it never sent. Only asynchronous replication
+    /// confirms such a row.
     async fn diverge(&mut self) {
-        let change = json!({"synchronous_mode": null, "primary_start_timeout": 0});
+        let change = json!({"synchronous_mode": false, "primary_start_timeout": 0});
         self.request(self.leader, "PATCH", "/config", change).await;
         self.until(self.leader, "SHOW synchronous_standby_names", "").await;
         let (old, new) = (self.leader, self.standby());
@@ -233,6 +243,9 @@ impl Life {
         self.settled(new).await;
         self.cluster.logged(old, "running pg_rewind").await;
         self.same_rows().await;
+        let defaults = json!({"synchronous_mode": "quorum", "fast_failover": "on", "primary_start_timeout": null});
+        self.request(self.leader, "PATCH", "/config", defaults).await;
+        self.synchronous().await;
     }
 
     /// Changes a parameter that must not be smaller on a standby, and restarts the nodes in this order.

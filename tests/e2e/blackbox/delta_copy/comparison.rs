@@ -1,7 +1,7 @@
 //! Compares a standby with its leader, without any code of the agent.
 
 use super::{DeltaCluster, STAGE};
-use hathi_test_support::postgresql;
+use hathi_test_support::{postgresql, sql};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
@@ -37,10 +37,9 @@ impl DeltaCluster {
         let node = &self.cluster.nodes[i];
         let mut command =
             tokio::process::Command::new(postgresql::programs(self.major).join("pg_dumpall"));
-        command
-            .args(["--no-unlogged-table-data", "--no-tablespaces", "-U", "postgres", "-h"])
-            .arg(&node.dir);
-        command.arg(format!("--port={}", node.pg_port));
+        command.args(["--no-unlogged-table-data", "--no-tablespaces", "-U", sql::SUPERUSER]);
+        command.args([format!("--host={}", node.host), format!("--port={}", node.pg_port)]);
+        command.env("PGPASSWORD", sql::SUPERUSER_PASSWORD);
         let output = command.output().await.expect("pg_dumpall");
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
         // Each dump has a random key.

@@ -1,6 +1,8 @@
 //! Delta copies that meet wrong pages, bad summaries, and interruptions.
 
 use super::{DONE, DeltaCluster, STAGE, major_or};
+use crate::network::network_test::NetworkTest;
+use crate::shared::{Expected, steps};
 use hathi_test_support::{osuser, process, sql};
 use rustix::process::Signal;
 use serde_json::{Value, json};
@@ -58,10 +60,16 @@ async fn wrong_pages_do_not_survive_on_18() {
     it.compare(1).await;
 }
 
-/// Each obstacle gets its line, the old data go on serving, and a full copy follows only with a permission.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn obstacles_leave_the_old_data_on_19() {
+async fn a_member_serves_its_old_data_or_proved_ones_on_19() {
     let mut it = pair(19, json!({})).await;
+    a_page_that_was_not_compared_is_not_read(&mut it).await;
+    obstacles_leave_the_old_data(&mut it).await;
+}
+
+/// Each obstacle gets its line, the old data go on serving, and a full copy follows only with a permission.
+async fn obstacles_leave_the_old_data(it: &mut DeltaCluster) {
+    let rows = it.value(0, "SELECT count(*) FROM kept").await;
     it.leave(1).await;
     let base = it.value(0, "SELECT lpad(upper(to_hex((redo_lsn - '0/0')::int8)), 16, '0') FROM pg_control_checkpoint()").await;
     it.run("DELETE FROM kept WHERE n <= 100\nCHECKPOINT").await;
@@ -77,33 +85,28 @@ async fn obstacles_leave_the_old_data_on_19() {
         });
         it.start_late(1).await;
         it.shows(1, "/patroni", why).await;
-        assert_eq!(it.value(1, "SELECT count(*) FROM kept").await, "20000");
+        assert_eq!(it.value(1, "SELECT count(*) FROM kept").await, rows);
         it.cluster.stop_agent(1).await;
         std::fs::write(it.cluster.nodes[1].yaml(), before).unwrap();
     };
     is_refused(
-        &mut it,
+        it,
         json!({"recovery_conf": {"recovery_min_apply_delay": "1h"}}),
         "would end the delay",
     )
     .await;
     // The source refuses the backup, after the standby was stopped for it.
-    is_refused(
-        &mut it,
-        json!({"basebackup": {"compress": "server-gzip:99"}}),
-        "pg_basebackup failed",
-    )
-    .await;
+    is_refused(it, json!({"basebackup": {"compress": "server-gzip:99"}}), "pg_basebackup failed")
+        .await;
     std::fs::write(&summary, "").unwrap();
-    is_refused(&mut it, json!({}), "its WAL summaries cannot be read").await;
+    is_refused(it, json!({}), "its WAL summaries cannot be read").await;
     std::fs::remove_file(&summary).unwrap();
-    is_refused(&mut it, json!({}), "it has no WAL summary from").await;
+    is_refused(it, json!({}), "it has no WAL summary from").await;
 
     // A sparse file makes the leader's databases larger than any disk here.
     let huge = it.cluster.nodes[0].data().join("base/1/huge");
     std::fs::File::create(&huge).unwrap().set_len(8 << 40).unwrap();
-    is_refused(&mut it, json!({"reinitialize_without_wal": true}), "for a full copy the disk of")
-        .await;
+    is_refused(it, json!({"reinitialize_without_wal": true}), "for a full copy the disk of").await;
     std::fs::remove_file(huge).unwrap();
 
     it.cluster.change_file(1, |file| file["postgresql"]["reinitialize_without_wal"] = true.into());
@@ -161,9 +164,7 @@ async fn interruptions_cost_no_data() {
 
 /// A page that the leader changes between the fetch and the audit hides an outdated one. The member serves no reader
 /// before it has the WAL of that change.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_page_that_was_not_compared_is_not_read_on_19() {
-    let mut it = pair(19, json!({})).await;
+async fn a_page_that_was_not_compared_is_not_read(it: &mut DeltaCluster) {
     let file = it.file_of(1, "kept").await;
     let outdated = std::fs::read(&file).unwrap();
     it.run("DELETE FROM kept WHERE n = 700\nVACUUM FREEZE kept").await;
@@ -179,6 +180,7 @@ async fn a_page_that_was_not_compared_is_not_read_on_19() {
     let rows = sql::value(it.cluster.nodes[1].pg(), "SELECT count(*) FROM kept").await;
     assert!(rows.is_err(), "{rows:?}\n{}", it.log(1));
     it.run("ALTER ROLE replicator LOGIN").await;
+    it.around_fetch(1, "", "");
     it.compare(1).await;
 }
 
@@ -231,35 +233,40 @@ async fn a_full_copy_is_the_last_choice_on_18() {
     it.compare(1).await;
 }
 
-/// A promotion wakes the summarizer. The test stops that process, so the signal stays pending.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_promotion_wakes_the_summarizer() {
-    let mut it =
-        pair(17, json!({"parameters": {"archive_mode": "on", "archive_command": "true"}})).await;
-    let pid = it
-        .value(1, "SELECT summarizer_pid FROM pg_get_wal_summarizer_state()")
-        .await
-        .parse()
-        .unwrap();
+/// The step stops the summarizer, so the signal stays pending.
+async fn a_promotion_wakes_the_summarizer(test: &mut NetworkTest) -> Expected {
+    let (cluster, old, new) = (&test.cluster, test.primary, test.replica());
+    let find = "SELECT summarizer_pid FROM pg_get_wal_summarizer_state()";
+    let pid = cluster.wait("a summarizer", || sql::value(cluster.nodes[new].pg(), find)).await;
+    let pid = pid.parse().expect("a number");
     process::pause_pid(pid);
     let woken = async {
         process::until_pending(pid, Signal::USR1).await;
         process::signal_pid(pid, Signal::CONT);
     };
-    tokio::join!(it.switch_over(1), woken);
+    let order = json!({"leader": cluster.nodes[old].name, "candidate": cluster.nodes[new].name});
+    tokio::join!(cluster.switch_over(old, order), woken);
+    Expected::NEW_LEADER
 }
 
 /// A standby that needs no copy any more does not keep its files.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_abandoned_fetch_is_removed_beside_a_running_standby() {
-    let mut it = pair(17, json!({})).await;
-    let stage = it.cluster.nodes[1].data().join(STAGE);
-    it.cluster.kill_agent(1);
+async fn an_abandoned_fetch_is_removed_beside_a_running_standby(
+    test: &mut NetworkTest,
+) -> Expected {
+    let standby = test.replica();
+    let cluster = &mut test.cluster;
+    let stage = cluster.nodes[standby].data().join(STAGE);
+    cluster.kill_agent(standby);
     let mut mkdir = std::process::Command::new("mkdir");
     let status = osuser::as_server(mkdir.arg("-p").arg(stage.join("backup/base"))).status();
     assert!(status.unwrap().success());
-    it.cluster.start_agent(1);
-    it.cluster.logged(1, "joining a running PostgreSQL").await;
+    cluster.start_agent(standby);
+    cluster.logged(standby, "joining a running PostgreSQL").await;
     let is_removed = || async { (!stage.exists()).then_some(()).ok_or("it exists".to_owned()) };
-    it.cluster.wait("the removal of the stage", is_removed).await;
+    cluster.wait("the removal of the stage", is_removed).await;
+    Expected::CALM
+}
+
+steps! {
+    full: a_promotion_wakes_the_summarizer, an_abandoned_fetch_is_removed_beside_a_running_standby;
 }

@@ -6,8 +6,7 @@ use serde_json::{Value, json};
 
 /// Three members, of which each may take over however far it is behind.
 async fn trio(major: u32, local: Value) -> DeltaCluster {
-    let prepared = DeltaCluster::prepare(major_or(major), 3, local).await;
-    let it = prepared.start().await;
+    let it = DeltaCluster::asynchronous_trio(major_or(major), local).await;
     let change = json!({"maximum_lag_on_failover": 1_u64 << 40});
     assert_eq!(
         it.cluster.send(0, "PATCH", "/config", change).await.expect("an answer").status,

@@ -4,8 +4,13 @@
 mod comparison;
 mod faults;
 mod histories;
-mod random;
 mod situations;
+#[path = "."]
+mod long {
+    use super::*;
+
+    mod random;
+}
 
 use crate::blackbox::options;
 use hathi_test_support::absence::remove_wal;
@@ -37,14 +42,16 @@ impl DeltaCluster {
         options.dcs = json!({"postgresql": {"parameters": {
             "wal_keep_size": "16MB", "max_wal_size": "1GB", "autovacuum": "off",
         }}});
-        yaml::merge(
-            &mut options.local,
-            &json!({"bootstrap": {"initdb": [{"wal-segsize": "1"}, "data-checksums"]}}),
-        );
         // For databases as small as these a full copy would be chosen.
         options.local["postgresql"]["reinitialize_without_wal"] = false.into();
         yaml::merge(&mut options.local, &local);
         Self { cluster: Cluster::prepare(options).await, major, leader: 0 }
+    }
+
+    /// Three members with asynchronous replication, so that the leader alone confirms rows, which a failover loses.
+    async fn asynchronous_trio(major: u32, mut local: Value) -> Self {
+        yaml::merge(&mut local, &json!({"bootstrap": {"dcs": {"synchronous_mode": false}}}));
+        Self::prepare(major, 3, local).await.start().await
     }
 
     async fn start(mut self) -> Self {

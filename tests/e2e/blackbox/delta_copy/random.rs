@@ -63,7 +63,7 @@ async fn a_member_always_ends_equal_to_the_leader_on_18() {
     let major = major_or(18);
     let mut dice = Dice(DefaultHasher::new());
     seed.hash(&mut dice.0);
-    let mut it = DeltaCluster::prepare(major, 3, json!({})).await.start().await;
+    let mut it = DeltaCluster::asynchronous_trio(major, json!({})).await;
     let impatient = json!({"primary_start_timeout": 0, "maximum_lag_on_failover": 1_u64 << 40});
     assert_eq!(
         it.cluster.send(0, "PATCH", "/config", impatient).await.expect("an answer").status,

@@ -1,8 +1,10 @@
 //! The situations in which a member returns, on each version.
 
-use super::{DeltaCluster, STAGE};
-use hathi_test_support::certs::Certs;
-use hathi_test_support::{osuser, yaml};
+use super::{DONE, DeltaCluster, STAGE};
+use crate::blackbox::backup_tools::{run, words};
+use crate::network::network_test::NetworkTest;
+use crate::shared::{Expected, steps};
+use hathi_test_support::{osuser, sql, yaml};
 use serde_json::json;
 use std::os::unix::fs::MetadataExt;
 
@@ -30,31 +32,25 @@ const SECOND_SEGMENT_CUT: &str = "DELETE FROM large WHERE n > 132000
 VACUUM large
 COPY large (n) FROM PROGRAM 'seq 9000'";
 
-/// With tablespaces that are new, kept and dropped, WAL in another directory, and TLS.
+/// With tablespaces that are new, kept and dropped, and WAL in another directory.
 async fn a_standby_returns(major: u32) {
     let it = DeltaCluster::prepare(major, 2, json!({})).await;
-    let certs = Certs::make(it.cluster.dir());
-    osuser::give(&certs.key);
-    std::fs::set_permissions(&certs.key, std::os::unix::fs::PermissionsExt::from_mode(0o600))
-        .unwrap();
     let [there, here] = [0, 1].map(|i| it.cluster.nodes[i].dir.join("space"));
     for i in 0..2 {
-        let (tls, mapping) =
-            (json!({"sslmode": "require"}), format!("{}={}", there.display(), here.display()));
-        let change = json!({
-            "restapi": {"authentication": {"username": "agent", "password": "dummy-rest"}},
-            "postgresql": {
-                "parameters": {"ssl": "on", "ssl_cert_file": certs.cert, "ssl_key_file": certs.key},
-                "authentication": {"replication": tls, "rewind": tls},
-                "basebackup": {"waldir": it.cluster.nodes[i].dir.join("wal"), "tablespace-mapping": mapping},
-            },
-        });
+        let mapping = format!("{}={}", there.display(), here.display());
+        let change = json!({"postgresql": {
+            "basebackup": {"waldir": it.cluster.nodes[i].dir.join("wal"), "tablespace-mapping": mapping},
+        }});
         it.cluster.change_file(i, |file| yaml::merge(file, &change));
     }
     let mut it = it.start().await;
-    let stranger =
-        it.cluster.send(0, "POST", "/page_lsns", json!({"member": "node1", "ranges": []})).await;
-    assert_eq!(stranger.unwrap().status, 401);
+    let leader = &it.cluster.nodes[0];
+    let without_login = format!(
+        r#"curl -sS --noproxy * -o answer -w %{{http_code}} --cacert {} --json {{"member":"node1","ranges":[]}} https://{}/page_lsns"#,
+        leader.authority().expect("a file from `hathi init`").display(),
+        leader.rest()
+    );
+    assert_eq!(run(&it.cluster, &words(&without_login), "").await, "401");
     std::fs::create_dir(&there).unwrap();
     osuser::give(&there);
     let create = format!(
@@ -94,8 +90,7 @@ async fn a_standby_returns(major: u32) {
 /// A member that was copied later serves a delta copy, also after pg_rewind, without checksums and across timelines.
 async fn the_leader_changes(major: u32) {
     let local = json!({"bootstrap": {"initdb": [{"wal-segsize": "1"}, "no-data-checksums"]}});
-    let it = DeltaCluster::prepare(major, 3, local).await;
-    let mut it = it.start().await;
+    let mut it = DeltaCluster::asynchronous_trio(major, local).await;
     it.leave(2).await;
     it.run("DELETE FROM kept WHERE n > 12000\nVACUUM kept\nCHECKPOINT").await;
     std::fs::write(it.cluster.nodes[1].log(), "").unwrap();
@@ -128,19 +123,45 @@ async fn the_leader_changes(major: u32) {
 macro_rules! on_version {
     ($name:ident, $major:expr) => {
         mod $name {
+            use crate::blackbox::delta_copy::situations;
+
             #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
             async fn a_standby_returns() {
-                super::a_standby_returns($major).await;
+                situations::a_standby_returns($major).await;
             }
 
             #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
             async fn the_leader_changes() {
-                super::the_leader_changes($major).await;
+                situations::the_leader_changes($major).await;
             }
         }
     };
 }
 
 on_version!(postgresql_17, 17);
-on_version!(postgresql_18, 18);
-on_version!(postgresql_19, 19);
+
+mod long {
+    on_version!(postgresql_18, 18);
+    on_version!(postgresql_19, 19);
+}
+
+async fn a_reinit_under_writers_keeps_the_files(test: &mut NetworkTest) -> Expected {
+    let (cluster, standby) = (&test.cluster, test.replica());
+    let node = &cluster.nodes[standby];
+    // For databases as small as these a full copy would be chosen. The tag shows when the file is in force.
+    cluster.change_file(standby, |file| file["postgresql"]["delta_copy"] = json!("required"));
+    cluster.tag(standby, &json!({"is_copied": true})).await;
+    // The writers' table may have changed so much that it is sent whole.
+    let path = sql::value(node.pg(), "SELECT pg_relation_filepath('pg_description')").await;
+    let kept = std::fs::File::open(node.data().join(path.expect("a path"))).expect("the table");
+    let reinit = format!("reinit {} {} --force --wait", yaml::SCOPE, node.name);
+    let (code, said) = cluster.run_ctl(test.primary, &reinit).await;
+    assert_eq!(code, 0, "{said}\n{}", cluster.report());
+    cluster.logged(standby, DONE).await;
+    assert_eq!(kept.metadata().unwrap().nlink(), 1, "the file was changed in place");
+    Expected::CALM
+}
+
+steps! {
+    quick: a_reinit_under_writers_keeps_the_files;
+}
