@@ -63,88 +63,94 @@ fn run_tests(neighbour: &Neighbour, build: &str, words: &[&str]) {
     assert!(failed.is_empty(), "with {build}: {failed:?}");
 }
 
-#[test]
-fn with_the_newest_haproxy() {
-    let builds = ["haproxy-sid/usr/sbin/haproxy", "haproxy/usr/sbin/haproxy"];
-    run_tests(&HAPROXY, builds[0], &["through_haproxy::switchovers_are_told_at_once"]);
-    run_tests(&HAPROXY, builds[1], &["route::through_haproxy::"]);
-    let newest = builds.map(|it| version(&format!("{it} -v"))).join(", ");
-    check_row("HAProxy", &version("/usr/sbin/haproxy -v"), &newest, "");
-}
+mod long {
+    use super::*;
 
-#[test]
-fn with_the_newest_pgbouncer() {
-    let build = "pgbouncer/usr/sbin/pgbouncer";
-    run_tests(&PGBOUNCER, build, &["route::through_pgbouncer::"]);
-    let [oldest, newest] = ["/usr/sbin/pgbouncer", build].map(|it| version(&format!("{it} -V")));
-    check_row("PgBouncer", &oldest, &newest, "");
-}
+    #[test]
+    fn with_the_newest_haproxy() {
+        let builds = ["haproxy-sid/usr/sbin/haproxy", "haproxy/usr/sbin/haproxy"];
+        run_tests(&HAPROXY, builds[0], &["through_haproxy::switchovers_are_told_at_once"]);
+        run_tests(&HAPROXY, builds[1], &["route::through_haproxy::"]);
+        let newest = builds.map(|it| version(&format!("{it} -v"))).join(", ");
+        check_row("HAProxy", &version("/usr/sbin/haproxy -v"), &newest, "");
+    }
 
-const REDIS_TESTS: [&str; 2] =
-    ["stores::redis::", "blackbox::redis::postmaster_killed_with_failover"];
+    #[test]
+    fn with_the_newest_pgbouncer() {
+        let build = "pgbouncer/usr/sbin/pgbouncer";
+        run_tests(&PGBOUNCER, build, &["route::through_pgbouncer::"]);
+        let [oldest, newest] =
+            ["/usr/sbin/pgbouncer", build].map(|it| version(&format!("{it} -V")));
+        check_row("PgBouncer", &oldest, &newest, "");
+    }
 
-#[test]
-fn with_the_newest_redis() {
-    let build = "redis/bin/redis-server";
-    run_tests(&REDIS, build, &REDIS_TESTS);
-    let [oldest, newest] = ["/usr/bin/redis-server", build].map(|it| version(&format!("{it} -v")));
-    check_row("Redis", &oldest, &newest, "");
-}
+    const REDIS_TESTS: [&str; 2] =
+        ["stores::redis::", "blackbox::quick::redis::postmaster_killed_with_failover"];
 
-#[test]
-fn with_the_newest_valkey() {
-    let build = "valkey/usr/bin/valkey-server";
-    run_tests(&REDIS, build, &REDIS_TESTS);
-    let only = version(&format!("{build} -v"));
-    check_row("Valkey", &only, &only, "");
-}
+    #[test]
+    fn with_the_newest_redis() {
+        let build = "redis/bin/redis-server";
+        run_tests(&REDIS, build, &REDIS_TESTS);
+        let [oldest, newest] =
+            ["/usr/bin/redis-server", build].map(|it| version(&format!("{it} -v")));
+        check_row("Redis", &oldest, &newest, "");
+    }
 
-#[test]
-fn with_the_newest_zookeeper() {
-    let jars = "zookeeper/usr/share/java";
-    let words = [
-        "zookeeper_with_one_server",
-        "stores::zookeeper::options::",
-        "blackbox::zookeeper::postmaster_killed_with_failover",
-    ];
-    run_tests(&ZOOKEEPER, jars, &words);
-    let ask = |jars| {
-        format!("java -cp {jars}/zookeeper.jar org.apache.zookeeper.version.VersionInfoMain")
-    };
-    check_row("ZooKeeper", &version(&ask("/usr/share/java")), &version(&ask(jars)), "");
-}
+    #[test]
+    fn with_the_newest_valkey() {
+        let build = "valkey/usr/bin/valkey-server";
+        run_tests(&REDIS, build, &REDIS_TESTS);
+        let only = version(&format!("{build} -v"));
+        check_row("Valkey", &only, &only, "");
+    }
 
-/// No package registry has a later etcd than 3.5, so no script installs this one.
-#[test]
-fn with_the_newest_etcd() {
-    let words = [
-        "stores::etcd::conformance::etcd_35_with_three_members",
-        "stores::etcd::auth::",
-        "stores::etcd::tls::",
-        "stores::etcd::members::",
-        "blackbox::etcd::postmaster_killed_with_failover",
-    ];
-    run_tests(&ETCD, "etcd/etcd", &words);
-    let [oldest, newest] =
-        ["bookworm/usr/bin/etcd", "etcd/etcd"].map(|it| version(&format!("{it} --version")));
-    check_row("etcd", &oldest, &newest, "3.7");
-}
+    #[test]
+    fn with_the_newest_zookeeper() {
+        let jars = "zookeeper/usr/share/java";
+        let words = [
+            "zookeeper_with_one_server",
+            "stores::zookeeper::options::",
+            "blackbox::quick::zookeeper::postmaster_killed_with_failover",
+        ];
+        run_tests(&ZOOKEEPER, jars, &words);
+        let ask = |jars| {
+            format!("java -cp {jars}/zookeeper.jar org.apache.zookeeper.version.VersionInfoMain")
+        };
+        check_row("ZooKeeper", &version(&ask("/usr/share/java")), &version(&ask(jars)), "");
+    }
 
-/// The packages need OpenSSL 3, so this concerns builds from the source. The tests also run its program as their peer.
-#[test]
-fn with_the_newest_openssl() {
-    let (root, path) = (cache_dir().join("openssl"), std::env::var("PATH").expect("PATH"));
-    let mut cargo = Command::new("cargo");
-    cargo.args(["test", "--quiet", "--locked", "--lib", "--package", "hathi-tls"]);
-    cargo.current_dir(crate::checkout()).env_remove("RUSTC_WORKSPACE_WRAPPER");
-    cargo.env("CARGO_TARGET_DIR", root.join("target")).env("OPENSSL_DIR", &root);
-    cargo.env("LD_LIBRARY_PATH", root.join("lib"));
-    cargo.env("PATH", format!("{}/bin:{path}", root.display()));
-    assert!(cargo.status().expect("cargo").success());
-    let [oldest, newest] =
-        ["/usr/bin/openssl", "openssl/bin/openssl"].map(|it| version(&format!("{it} version")));
-    let rest = "more than hathi's TLS code on the newest, which needs a build from the source";
-    check_row("OpenSSL", &oldest, &newest, rest);
+    /// No package registry has a later etcd than 3.5, so no script installs this one.
+    #[test]
+    fn with_the_newest_etcd() {
+        let words = [
+            "stores::etcd::conformance::etcd_35_with_three_members",
+            "stores::etcd::auth::",
+            "stores::etcd::tls::",
+            "stores::etcd::members::",
+            "blackbox::quick::etcd::postmaster_killed_with_failover",
+        ];
+        run_tests(&ETCD, "etcd/etcd", &words);
+        let [oldest, newest] =
+            ["bookworm/usr/bin/etcd", "etcd/etcd"].map(|it| version(&format!("{it} --version")));
+        check_row("etcd", &oldest, &newest, "3.7");
+    }
+
+    /// The packages need OpenSSL 3, so this concerns builds from the source. The tests also run its program as their peer.
+    #[test]
+    fn with_the_newest_openssl() {
+        let (root, path) = (cache_dir().join("openssl"), std::env::var("PATH").expect("PATH"));
+        let mut cargo = Command::new("cargo");
+        cargo.args(["test", "--quiet", "--locked", "--lib", "--package", "hathi-tls"]);
+        cargo.current_dir(crate::checkout()).env_remove("RUSTC_WORKSPACE_WRAPPER");
+        cargo.env("CARGO_TARGET_DIR", root.join("target")).env("OPENSSL_DIR", &root);
+        cargo.env("LD_LIBRARY_PATH", root.join("lib"));
+        cargo.env("PATH", format!("{}/bin:{path}", root.display()));
+        assert!(cargo.status().expect("cargo").success());
+        let [oldest, newest] =
+            ["/usr/bin/openssl", "openssl/bin/openssl"].map(|it| version(&format!("{it} version")));
+        let rest = "more than hathi's TLS code on the newest, which needs a build from the source";
+        check_row("OpenSSL", &oldest, &newest, rest);
+    }
 }
 
 // The tests with the same last words in their names run the following ones.

@@ -1,9 +1,10 @@
 //! The advice of the problems, followed on a real cluster. src/cli/advice_test.rs puts all advice through the parser.
 
-use super::cluster;
+use crate::network::network_test::NetworkTest;
+use crate::shared::{Expected, steps};
 use hathi_model::advice::complete;
 use hathi_model::problem::{Problem, ProblemKind};
-use hathi_test_support::{Store, yaml};
+use hathi_test_support::yaml;
 use std::collections::BTreeSet;
 
 /// Returns the commands of `hathi ctl` in the usual advice of all kinds of problem of this member.
@@ -20,22 +21,20 @@ fn advised_commands(member: &str) -> BTreeSet<String> {
     commands
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn force_stores_no_mistake() {
-    let cluster = cluster(Store::Raft).await;
+async fn force_stores_no_mistake(test: &mut NetworkTest) -> Expected {
+    let cluster = &test.cluster;
     let change = "edit-config --force -s loop_wait=much";
     let (code, said) = cluster.run_ctl(0, change).await;
     assert!(code == 1 && said.contains("--yes-i-am-aware stores it"), "{said}");
     assert!(!cluster.run_ctl(0, "show-config").await.1.contains("much"));
     let (code, said) = cluster.run_ctl(0, &format!("{change} --yes-i-am-aware")).await;
     assert!(code == 0 && said.contains("Configuration changed"), "{said}");
+    Expected::CALM
 }
 
 /// Each command does its work, or gets as far as its question, or says that its problem is absent here.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn each_advised_command_runs() {
-    let cluster = cluster(Store::Raft).await;
-    let standby = (cluster.healthy().await + 1) % cluster.nodes.len();
+async fn each_advised_command_runs(test: &mut NetworkTest) -> Expected {
+    let (cluster, standby) = (&test.cluster, test.replica());
     let commands = advised_commands(&cluster.nodes[standby].name);
     assert!(commands.len() > 8, "{commands:?}");
     for words in commands {
@@ -48,4 +47,10 @@ async fn each_advised_command_runs() {
         };
         assert!(code == 0 || code == 1 && said.contains(expected), "{words}: {code}: {said}");
     }
+    Expected::CALM
+}
+
+steps! {
+    quick: force_stores_no_mistake;
+    full: each_advised_command_runs;
 }

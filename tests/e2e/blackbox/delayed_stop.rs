@@ -1,8 +1,8 @@
 //! A planned stop of the primary while something delays its server. The other members have every row, and no
 //! member accepts writes for as long as the stop lasts. The wait is limited, and the reason is reported.
 
-use super::options;
-use hathi_test_support::{Cluster, Store, Writers, check, sql};
+use super::{keeps_every_row, options, start_writers};
+use hathi_test_support::{Cluster, Store, sql};
 use serde_json::json;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
@@ -33,7 +33,8 @@ async fn stuck_reader(cluster: &Cluster, i: usize) -> Frozen {
     let program = format!("{}/pg_recvlogical", hathi_test_support::yaml::bin_dir());
     let reader = Command::new(program)
         .args(["-U", "postgres", "-d", "postgres", "--slot", "cdc", "--start", "-f", "-"])
-        .args(["-h", &node.dir.display().to_string(), "-p", &node.pg_port.to_string()])
+        .args(["-h", &node.host.to_string(), "-p", &node.pg_port.to_string()])
+        .env("PGPASSWORD", sql::SUPERUSER_PASSWORD)
         .stdout(Stdio::null())
         .spawn()
         .expect("pg_recvlogical");
@@ -80,14 +81,14 @@ async fn hanging_processes_do_not_delay_a_planned_stop() {
                        "wal_sender_timeout": "1h"},
         "recovery_conf": {"restore_command": "false"},
     }});
+    // Neither the frozen standby nor the old primary can confirm the commits of the successor.
+    options.dcs["synchronous_mode_strict"] = json!(false);
     options.local = json!({"postgresql": {"callbacks": {
         "on_start": script, "on_stop": script, "on_role_change": script
     }}});
     let cluster = Cluster::start(options).await;
-    let old = cluster.leader().await.expect("a leader");
+    let (old, writers) = start_writers(&cluster).await;
     let (new, other) = ((old + 1) % 3, (old + 2) % 3);
-    let writers = Writers::start(&cluster).await;
-    writers.accepts_after(Instant::now()).await.expect("a write");
 
     let reader = stuck_reader(&cluster, old).await;
     let standby = receiver(&cluster, other).await;
@@ -139,7 +140,5 @@ async fn hanging_processes_do_not_delay_a_planned_stop() {
     assert_eq!((answer.status, answer.body.as_str()), (200, "restarted successfully"));
     std::fs::remove_file(&hangs).expect("the archive is back");
     assert_eq!(cluster.healthy().await, new, "{}", cluster.report());
-    let written = writers.stop().await;
-    check::verify(&cluster, &written, &[]).await;
-    check::same_rows_everywhere(&cluster).await;
+    keeps_every_row(&cluster, writers).await;
 }

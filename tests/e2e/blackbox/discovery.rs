@@ -1,9 +1,9 @@
 //! The servers of the DCS are named only in DNS. The agents query a name server of the test, on port 53: they
 //! have an /etc/resolv.conf of their own.
 
-use super::options;
+use super::{TTL, options, start_writers};
 use hathi_test_support::dns::spawn_asking;
-use hathi_test_support::{Cluster, DnsBehaviour, NameServer, Store, Writers, check, osuser, wait};
+use hathi_test_support::{Cluster, DnsBehaviour, NameServer, Store, check, osuser, wait};
 use serde_json::json;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
@@ -24,7 +24,8 @@ fn validated(cluster: &Cluster, names: &NameServer) -> (Option<i32>, String) {
 /// wait, and then form a cluster. The death of one server of the DCS has no effect. Later an agent starts
 /// beside its running PostgreSQL while DNS does not answer again: PostgreSQL is not touched until DNS is
 /// back, nor after.
-pub async fn etcd_is_known_to_dns_alone() {
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn etcd_is_known_to_dns_alone() {
     let names = NameServer::start_on_its_port();
     names.behaviour(DnsBehaviour::Silent);
     let mut options = options(Store::Etcd { members: 3 });
@@ -70,11 +71,10 @@ pub async fn etcd_is_known_to_dns_alone() {
     let (code, text) = validated(&cluster, &names);
     assert_eq!(code, Some(0), "{text}");
 
-    let writers = Writers::start(&cluster).await;
-    writers.accepts_after(Instant::now()).await.expect("a write");
+    let (_, writers) = start_writers(&cluster).await;
     let died = Instant::now();
     cluster.etcd.as_mut().expect("its etcd").kill_member(0);
-    let long_after = died + Duration::from_secs(25);
+    let long_after = died + TTL + Duration::from_secs(5);
     let late = writers.accepts_after(long_after).await;
     late.unwrap_or_else(|why| panic!("{why}\n{}", cluster.report()));
 

@@ -1,8 +1,8 @@
 //! Failsafe mode: the DCS does not answer, but the members do.
 
 use super::outage::{gives_up, serves_again};
-use super::{TTL, options};
-use hathi_test_support::{Cluster, Store, Writers, check, sql};
+use super::{ETCD, TTL, options, ready, start_writers};
+use hathi_test_support::{Cluster, Store, check, sql};
 use rustix::process::Signal;
 use serde_json::json;
 use std::time::Instant;
@@ -47,11 +47,17 @@ async fn await_promises(cluster: &Cluster) {
 }
 
 /// With this ttl, a promise that ran its time would outlast the switchover's own limit.
-pub async fn a_switchover_follows_a_dcs_outage(store: Store) {
-    let cluster = cluster_with(store, json!({"failsafe_mode": true, "ttl": 45})).await;
-    let leader = cluster.healthy().await;
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn promises_delay_no_switchover_and_outlast_an_agent() {
+    let mut cluster = cluster_with(ETCD, json!({"failsafe_mode": true, "ttl": 45})).await;
+    a_switchover_follows_a_dcs_outage(&cluster).await;
+    a_restarted_agent_knows_the_primary(&mut cluster).await;
+}
+
+async fn a_switchover_follows_a_dcs_outage(cluster: &Cluster) {
+    let leader = ready(cluster).await;
     cluster.pause_store();
-    await_promises(&cluster).await;
+    await_promises(cluster).await;
     cluster.resume_store();
     assert_eq!(cluster.healthy().await, leader);
     cluster.switch_over(leader, json!({"leader": cluster.nodes[leader].name})).await;
@@ -62,9 +68,7 @@ pub async fn a_switchover_follows_a_dcs_outage(store: Store) {
 /// PostgreSQL is not restarted, neither then nor after the outage. Old information is reported with its age.
 pub async fn the_primary_outlives_a_dcs_outage(store: Store) {
     let cluster = cluster(store).await;
-    let leader = cluster.leader().await.expect("the leader of a healthy cluster");
-    let writers = Writers::start(&cluster).await;
-    writers.accepts_after(Instant::now()).await.expect("a write");
+    let (leader, writers) = start_writers(&cluster).await;
     let postmasters: Vec<_> = cluster.nodes.iter().map(|node| node.postmaster()).collect();
 
     let map = cluster.get(leader, "/failsafe").await.expect("an answer").json();
@@ -78,7 +82,7 @@ pub async fn the_primary_outlives_a_dcs_outage(store: Store) {
     assert_eq!(primary.status, 200, "{}", primary.body);
     for i in (0..cluster.nodes.len()).filter(|i| *i != leader) {
         let streams = "SELECT count(*) FROM pg_stat_wal_receiver WHERE status = 'streaming'";
-        let streams = sql::value(cluster.nodes[i].pg_port, streams).await;
+        let streams = sql::value(cluster.nodes[i].pg(), streams).await;
         assert_eq!(streams.as_deref(), Ok("1"), "{} still streams", cluster.nodes[i].name);
     }
 
@@ -112,9 +116,8 @@ pub async fn the_primary_outlives_a_dcs_outage(store: Store) {
 
 /// The agent of a standby starts again during an outage, so it has never read the DCS. It still knows the primary,
 /// and no stranger.
-pub async fn a_restarted_agent_knows_the_primary(store: Store) {
-    let mut cluster = cluster(store).await;
-    let leader = cluster.leader().await.expect("the leader of a healthy cluster");
+async fn a_restarted_agent_knows_the_primary(cluster: &mut Cluster) {
+    let leader = ready(cluster).await;
     let standby = (leader + 1) % cluster.nodes.len();
     let name = cluster.nodes[leader].name.clone();
     let reloaded = cluster.send(standby, "POST", "/reload", json!({})).await.expect("an answer");
@@ -152,10 +155,8 @@ fn unix_time() -> u64 {
 /// With the embedded store the members are the store, so every outage of the DCS is of this kind.
 pub async fn a_member_down_at_the_same_time(store: Store) {
     let cluster = cluster(store).await;
-    let leader = cluster.leader().await.expect("the leader of a healthy cluster");
+    let (leader, writers) = start_writers(&cluster).await;
     let others: Vec<usize> = (0..cluster.nodes.len()).filter(|i| *i != leader).collect();
-    let writers = Writers::start(&cluster).await;
-    writers.accepts_after(Instant::now()).await.expect("a write");
     let cut = Instant::now();
     let frozen = match &cluster.etcd {
         Some(etcd) => {

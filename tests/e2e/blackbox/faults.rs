@@ -95,8 +95,7 @@ pub async fn has_no_problem(cluster: &Cluster, i: usize) {
 
 /// Asserts that node `i` has not logged this text so far.
 pub fn assert_never_logged(cluster: &Cluster, i: usize, text: &str) {
-    let log = fs::read(cluster.nodes[i].log()).expect("the agent's log");
-    assert!(!String::from_utf8_lossy(&log).contains(text), "{text}\n{}", cluster.report());
+    assert!(!cluster.nodes[i].log_text().contains(text), "{text}\n{}", cluster.report());
 }
 
 pub fn etcd(cluster: &Cluster) -> &Etcd {
@@ -249,7 +248,7 @@ pub fn leave_canary(cluster: &Cluster, i: usize) -> PathBuf {
     canary
 }
 
-/// Puts a line in front of the `pg_hba` of node `i` that rejects this database and user over TCP.
+/// Puts a line in front of the pg_hba.conf of node `i` that rejects this database and user over TCP.
 pub fn reject(cluster: &Cluster, i: usize, database_and_user: &str) {
     let line = json!(format!("host {database_and_user} all reject"));
     cluster.change_file(i, |file| hba_lines(file).insert(0, line));
@@ -261,7 +260,9 @@ pub fn admit(cluster: &Cluster, i: usize) {
 }
 
 fn hba_lines(file: &mut Value) -> &mut Vec<Value> {
-    file["postgresql"]["pg_hba"].as_array_mut().expect("the lines of pg_hba")
+    let section = &mut file["postgresql"];
+    let first = if section["pg_hba_members"].is_array() { "pg_hba_members" } else { "pg_hba" };
+    section[first].as_array_mut().expect("the lines of pg_hba")
 }
 
 /// Keeps node `i`, which does not run yet, out of all elections.

@@ -1,9 +1,9 @@
 //! The agent itself fails while its PostgreSQL continues. Without a guard there could be two writable
 //! primaries now.
 
-use super::{TTL, cluster, options};
-use hathi_test_support::check::{Loss, never_interrupted};
+use super::{TTL, cluster, keeps_every_row, options, ready, start_writers};
 use hathi_test_support::process::{alive, belonging_to, pause_pid, signal_pid};
+use hathi_test_support::writers::Written;
 use hathi_test_support::{Cluster, Store, Writers, check, sql};
 use rustix::process::Signal;
 use std::path::{Path, PathBuf};
@@ -35,38 +35,37 @@ fn taken_for_the_agent(cluster: &Cluster, i: usize) -> Vec<u32> {
     belonging_to(&node.dir).into_iter().filter(means_it).collect()
 }
 
-/// Kills the primary's agent, and everything that looks like it, as `kill -9` does.
+/// Kills the primary's agent, and everything that looks like it, as `kill -9` does. At first a new agent is
+/// back in time, and then none is.
 pub async fn guard_stops_postgres_when_the_agent_is_killed(store: Store) {
     let mut cluster = cluster(store).await;
-    let old = cluster.leader().await.expect("the leader of a healthy cluster");
-    let writers = Writers::start(&cluster).await;
-    writers.accepts_after(Instant::now()).await.expect("a write");
+    let (old, writers) = start_writers(&cluster).await;
+    agent_back_in_time_takes_over_its_postgres(&mut cluster, &writers, old).await;
     for pid in taken_for_the_agent(&cluster, old) {
         signal_pid(pid, Signal::KILL);
     }
     cluster.kill_agent(old);
-    let fenced = another_leads(&cluster, &writers, old).await;
+    another_leads(&cluster, &writers, old).await;
     cluster.start_agent(old);
-    finish(cluster, writers, old, fenced).await;
+    cluster.healthy().await;
+    keeps_every_row(&cluster, writers).await;
 }
 
 /// Freezes the primary's agent, and everything that looks like it, with SIGSTOP. When it wakes up, it finds
 /// another leader and follows it.
 pub async fn guard_stops_postgres_when_the_agent_is_frozen(store: Store) {
     let cluster = cluster(store).await;
-    let old = cluster.leader().await.expect("the leader of a healthy cluster");
-    let writers = Writers::start(&cluster).await;
-    writers.accepts_after(Instant::now()).await.expect("a write");
+    let (old, writers) = start_writers(&cluster).await;
     let frozen = taken_for_the_agent(&cluster, old);
     frozen.iter().for_each(|pid| signal_pid(*pid, Signal::STOP));
-    let fenced = another_leads(&cluster, &writers, old).await;
+    another_leads(&cluster, &writers, old).await;
     frozen.iter().for_each(|pid| signal_pid(*pid, Signal::CONT));
-    finish(cluster, writers, old, fenced).await;
+    cluster.healthy().await;
+    keeps_every_row(&cluster, writers).await;
 }
 
-/// Waits until another node accepts writes. Returns the stretch around the moment the old primary stopped:
-/// the last rows that it acknowledged may not have been streamed.
-async fn another_leads(cluster: &Cluster, writers: &Writers, old: usize) -> Loss {
+/// Waits until another node accepts writes.
+async fn another_leads(cluster: &Cluster, writers: &Writers, old: usize) {
     let started = Instant::now();
     let new = cluster
         .wait("another node takes writes", || async {
@@ -77,28 +76,15 @@ async fn another_leads(cluster: &Cluster, writers: &Writers, old: usize) -> Loss
         })
         .await;
     assert!(new.sent > started);
-    Loss { from: started, to: new.sent }
-}
-
-async fn finish(cluster: Cluster, writers: Writers, old: usize, fenced: Loss) {
-    cluster.healthy().await;
-    let written = writers.stop().await;
-    // The last rows before the old primary was stopped. Only its own rows count: the new primary may have accepted
-    // several before the test noticed.
-    let of_old = written.accepted.iter().filter(|a| a.node == old && a.acked < fenced.to);
-    let last_of_old = of_old.map(|a| a.acked).max();
-    let window = last_of_old.map_or(fenced, |at| Loss { to: fenced.to, ..Loss::just_before(at) });
-    check::verify(&cluster, &written, &[window]).await;
-    check::same_rows_everywhere(&cluster).await;
 }
 
 /// An agent that is started again before the lease ends finds its PostgreSQL running and remains the leader.
-pub async fn agent_back_in_time_takes_over_its_postgres(store: Store) {
-    let mut cluster = cluster(store).await;
-    let leader = cluster.leader().await.expect("the leader of a healthy cluster");
+async fn agent_back_in_time_takes_over_its_postgres(
+    cluster: &mut Cluster,
+    writers: &Writers,
+    leader: usize,
+) {
     let postmaster = cluster.nodes[leader].postmaster();
-    let writers = Writers::start(&cluster).await;
-    writers.accepts_after(Instant::now()).await.expect("a write");
     let killed = Instant::now();
     cluster.kill_agent(leader);
     cluster.start_agent(leader);
@@ -106,11 +92,11 @@ pub async fn agent_back_in_time_takes_over_its_postgres(store: Store) {
     let outlived = killed + TTL + Duration::from_secs(2);
     let again = writers.accepts_after(outlived).await;
     assert_eq!(again.map(|a| a.node), Ok(leader), "{}", cluster.report());
-    assert_eq!(cluster.healthy().await, leader, "{}", cluster.report());
+    assert_eq!(ready(cluster).await, leader, "{}", cluster.report());
     assert_eq!(cluster.nodes[leader].postmaster(), postmaster, "PostgreSQL was restarted");
-    let written = writers.stop().await;
-    never_interrupted(&cluster, &written, killed);
-    check::verify(&cluster, &written, &[]).await;
+    let accepted = writers.with_rows(<[_]>::to_vec);
+    let written = Written { accepted, until: Instant::now(), refused: 0, in_doubt: 0 };
+    check::never_interrupted(cluster, &written, killed);
 }
 
 /// All lasting processes except PostgreSQL: agent, guard, and the postmaster's parent. The agent also starts programs

@@ -3,16 +3,16 @@
 //! facts: which member is the primary, which rows exist, and that there never were two primaries that
 //! accepted writes.
 //!
-//! `HATHI_TEST_AGENT=patroni` runs the etcd half against real Patroni 4.1.6. This showed that the scenarios
-//! themselves are fair. (`guard_*` fail there, as they must.)
+//! Most scenarios are steps on a cluster of [`crate::shared`]. Those that are listed here need a cluster of their own,
+//! mostly because they wait for the end of a lease, and run with several stores.
+//!
+//! `HATHI_TEST_AGENT=patroni` runs those on etcd against real Patroni 4.1.6. (`guard_*` fail there, as they must.)
 
 mod advice;
 mod archive_gap;
 mod asynchronous_commits;
 mod backup_tools;
 mod backups;
-mod bad_input;
-mod book;
 mod citus;
 mod client_sessions;
 mod comparison;
@@ -70,12 +70,14 @@ pub mod upgrade;
 mod versions;
 mod watchdog;
 
-use hathi_test_support::{Agent, Cluster, ClusterOptions, Store};
-use serde_json::json;
-use std::time::Duration;
+use hathi_test_support::fast_failover::looks_ready;
+use hathi_test_support::{Agent, Cluster, ClusterOptions, Store, Writers, check, yaml};
+use quick::book;
+use serde_json::{Value, json};
+use std::time::{Duration, Instant};
 
-/// The lease of the harness's clusters (`yaml::default_dcs`).
-const TTL: Duration = Duration::from_secs(20);
+/// The lease that `hathi init` writes.
+const TTL: Duration = Duration::from_secs(yaml::INIT_TTL as u64);
 
 fn agent() -> Agent {
     match std::env::var("HATHI_TEST_AGENT").as_deref() {
@@ -100,84 +102,143 @@ async fn impatient_cluster(store: Store) -> Cluster {
     Cluster::start(options).await
 }
 
-/// Makes one test with raft and one with etcd of every scenario. Those after `@raft` get only the first.
-macro_rules! on_both_stores {
-    ($($module:ident :: $name:ident,)* @raft $($other:ident :: $only:ident,)*) => {
-        mod raft {
+/// Waits until the standbys may take over, and until fast failover is armed if it is on. Returns the leader.
+async fn ready(cluster: &Cluster) -> usize {
+    cluster.wait("standbys that may take over", || looks_ready(cluster)).await
+}
+
+/// Starts the writers of a cluster that is [`ready`]. Returns its leader too.
+async fn start_writers(cluster: &Cluster) -> (usize, Writers) {
+    let leader = ready(cluster).await;
+    let writers = Writers::start(cluster).await;
+    assert_eq!(writes(cluster, &writers).await, leader, "{}", cluster.report());
+    (leader, writers)
+}
+
+/// Waits for a row that is sent from now on, and returns the node that has accepted it.
+async fn writes(cluster: &Cluster, writers: &Writers) -> usize {
+    let row = writers.accepts_after(Instant::now()).await;
+    row.unwrap_or_else(|why| panic!("{why}\n{}", cluster.report())).node
+}
+
+/// Stops the writers, and checks that every node has each row that was acknowledged.
+async fn keeps_every_row(cluster: &Cluster, writers: Writers) {
+    check::verify(cluster, &writers.stop().await, &[]).await;
+    check::same_rows_everywhere(cluster).await;
+}
+
+/// Changes the dynamic configuration, and waits until every member shows the change.
+async fn configure(cluster: &Cluster, change: Value) {
+    let answer = cluster.send(0, "PATCH", "/config", change.clone()).await.expect("an answer");
+    assert_eq!(answer.status, 200, "{}", answer.body);
+    for node in 0..cluster.nodes.len() {
+        let is_shown = || async {
+            let shown = cluster.get(node, "/config").await?.json();
+            let mut changed = shown.clone();
+            yaml::merge(&mut changed, &change);
+            if changed == shown { Ok(()) } else { Err(shown.to_string()) }
+        };
+        cluster.wait("the new configuration", is_shown).await;
+    }
+}
+
+const RAFT: Store = Store::Raft;
+const ETCD: Store = Store::Etcd { members: 1 };
+const ETCD_V2: Store = Store::EtcdV2 { members: 1 };
+const CONSUL: Store = Store::Consul { members: 1 };
+const ZOOKEEPER: Store = Store::ZooKeeper { members: 1 };
+const REDIS: Store = Store::Redis;
+const KUBERNETES: Store = Store::Kubernetes { endpoints: true };
+
+/// Makes a module for each store, with a test of each of its scenarios.
+macro_rules! on_stores {
+    ($($store:ident = $value:ident: $($module:ident :: $name:ident),+;)+) => {
+        $(mod $store {
             $(#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
             async fn $name() {
-                super::$module::$name(super::Store::Raft).await;
-            })*
-            $(#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-            async fn $only() {
-                super::$other::$only(super::Store::Raft).await;
-            })*
-        }
-        mod etcd {
-            $(#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-            async fn $name() {
-                super::$module::$name(super::Store::Etcd { members: 1 }).await;
-            })*
-        }
+                crate::blackbox::$module::$name(crate::blackbox::$value).await;
+            })+
+        })+
     };
 }
 
-/// Runs a few whole scenarios with another DCS. All of them pass the same conformance suite.
-macro_rules! on_another_store {
-    ($store:ident, $options:expr) => {
-        mod $store {
-            use super::{Store, crashes, failsafe, guard, outage, planned, replacement};
+#[path = "."]
+mod quick {
+    mod bad_input;
+    pub mod book;
 
-            const STORE: Store = $options;
-
-            #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-            async fn switchover_to_and_fro() {
-                planned::switchover_to_and_fro(STORE).await;
-            }
-
-            #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-            async fn postmaster_killed_with_failover_at_once() {
-                crashes::postmaster_killed_with_failover_at_once(STORE).await;
-            }
-
-            #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-            async fn node_of_the_primary_killed() {
-                crashes::node_of_the_primary_killed(STORE).await;
-            }
-
-            #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-            async fn guard_stops_postgres_when_the_agent_is_frozen() {
-                guard::guard_stops_postgres_when_the_agent_is_frozen(STORE).await;
-            }
-
-            #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-            async fn agents_are_replaced_under_writers() {
-                replacement::agents_are_replaced_under_writers(STORE).await;
-            }
-
-            #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-            async fn dcs_down_at_start() {
-                outage::dcs_down_at_start(STORE).await;
-            }
-
-            #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-            async fn dcs_out_of_reach() {
-                outage::dcs_out_of_reach(STORE).await;
-            }
-
-            #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-            async fn the_primary_outlives_a_dcs_outage() {
-                failsafe::the_primary_outlives_a_dcs_outage(STORE).await;
-            }
-        }
-    };
+    on_stores! {
+        raft = RAFT: guard::guard_stops_postgres_when_the_agent_is_frozen;
+        etcd = ETCD: crashes::postmaster_killed_with_failover_at_once;
+        consul = CONSUL: crashes::postmaster_killed_with_failover_at_once;
+        zookeeper = ZOOKEEPER: crashes::postmaster_killed_with_failover_at_once;
+        redis = REDIS: crashes::postmaster_killed_with_failover_at_once;
+        kubernetes = KUBERNETES: crashes::postmaster_killed_with_failover_at_once;
+    }
 }
 
-on_another_store!(etcd_v2, Store::EtcdV2 { members: 1 });
-on_another_store!(consul, Store::Consul { members: 1 });
-on_another_store!(zookeeper, Store::ZooKeeper { members: 1 });
-on_another_store!(redis, Store::Redis);
-on_another_store!(kubernetes, Store::Kubernetes { endpoints: true });
+// The embedded store runs inside the agents. It is never down at their start, and no member outlives it to promise anything.
+on_stores! {
+    raft = RAFT:
+        planned::bootstrap_of_three,
+        crashes::node_of_the_primary_killed_with_a_short_lease,
+        outage::dcs_out_of_reach,
+        failsafe::a_member_down_at_the_same_time,
+        pause::agents_come_and_go_in_pause,
+        guard::guard_stops_postgres_when_the_agent_is_killed,
+        replacement::agents_are_replaced_under_writers,
+        sync::switched_on_and_off,
+        sync::a_power_cut_costs_no_row;
+    etcd = ETCD:
+        outage::dcs_down_at_start,
+        outage::dcs_out_of_reach,
+        failsafe::the_primary_outlives_a_dcs_outage,
+        guard::guard_stops_postgres_when_the_agent_is_killed,
+        guard::guard_stops_postgres_when_the_agent_is_frozen,
+        replacement::agents_are_replaced_under_writers;
+    etcd_v2 = ETCD_V2:
+        crashes::postmaster_killed_with_failover_at_once,
+        outage::dcs_down_at_start,
+        outage::dcs_out_of_reach;
+    consul = CONSUL: outage::dcs_down_at_start, outage::dcs_out_of_reach;
+    zookeeper = ZOOKEEPER: outage::dcs_down_at_start, outage::dcs_out_of_reach;
+    redis = REDIS: outage::dcs_down_at_start, outage::dcs_out_of_reach;
+    kubernetes = KUBERNETES:
+        outage::dcs_down_at_start,
+        outage::dcs_out_of_reach,
+        failsafe::the_primary_outlives_a_dcs_outage,
+        guard::guard_stops_postgres_when_the_agent_is_frozen,
+        replacement::agents_are_replaced_under_writers;
+}
+
+/// These ask nothing of their store that its conformance suite and the scenarios above do not.
+mod long {
+    on_stores! {
+        etcd = ETCD:
+            planned::bootstrap_of_three,
+            crashes::node_of_the_primary_killed_with_a_short_lease,
+            failsafe::a_member_down_at_the_same_time,
+            pause::agents_come_and_go_in_pause,
+            sync::switched_on_and_off,
+            sync::a_power_cut_costs_no_row;
+        etcd_v2 = ETCD_V2:
+            failsafe::the_primary_outlives_a_dcs_outage,
+            guard::guard_stops_postgres_when_the_agent_is_frozen,
+            replacement::agents_are_replaced_under_writers;
+        consul = CONSUL:
+            failsafe::the_primary_outlives_a_dcs_outage,
+            guard::guard_stops_postgres_when_the_agent_is_frozen,
+            replacement::agents_are_replaced_under_writers;
+        zookeeper = ZOOKEEPER:
+            failsafe::the_primary_outlives_a_dcs_outage,
+            guard::guard_stops_postgres_when_the_agent_is_frozen,
+            replacement::agents_are_replaced_under_writers;
+        redis = REDIS:
+            failsafe::the_primary_outlives_a_dcs_outage,
+            guard::guard_stops_postgres_when_the_agent_is_frozen,
+            replacement::agents_are_replaced_under_writers;
+    }
+}
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn kubernetes_with_its_shortest_lease() {
@@ -189,80 +250,4 @@ async fn kubernetes_with_its_shortest_lease() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn kubernetes_out_of_reach() {
     outage::dcs_out_of_reach(Store::Kubernetes { endpoints: false }).await;
-}
-
-on_both_stores! {
-    planned::bootstrap_of_three,
-    planned::switchover_to_and_fro,
-    planned::sigterm_of_the_primarys_agent,
-    planned::restart_of_everything,
-    crashes::postmaster_killed_with_failover_at_once,
-    crashes::node_of_the_primary_killed,
-    crashes::node_of_the_primary_killed_with_a_short_lease,
-    operator::schedules,
-    operator::events_start_a_cycle_at_once,
-    operator::an_answer_is_shown_at_once,
-    outage::dcs_out_of_reach,
-    failsafe::a_member_down_at_the_same_time,
-    pause::agents_come_and_go_in_pause,
-    guard::guard_stops_postgres_when_the_agent_is_killed,
-    guard::guard_stops_postgres_when_the_agent_is_frozen,
-    guard::agent_back_in_time_takes_over_its_postgres,
-    replacement::agents_are_replaced_under_writers,
-    sync::a_dead_primary_costs_no_row,
-    sync::a_crashed_primary_costs_no_row_by_quorum,
-    sync::switched_on_and_off,
-    sync::a_power_cut_costs_no_row,
-    // These ask nothing of the store that its conformance suite and the scenarios above do not.
-    @raft
-    routers::a_switchover_waits_for_a_router,
-    crashes::postmaster_of_the_primary_killed,
-    crashes::postmaster_of_a_replica_killed,
-    operator::restarts,
-    operator::reinitialize,
-    pause::killed_postgres_stays_down_in_pause,
-    pause::only_a_named_candidate_in_pause,
-    sync::switchover_goes_to_the_synchronous_standby,
-    sync::a_lost_standby_is_replaced,
-    sync::strict_waits_for_a_standby,
-}
-
-/// What a rewind leaves behind does not depend on the DCS.
-#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn source_of_a_rewind_lost() {
-    crashes::source_of_a_rewind_lost(Store::Etcd { members: 1 }).await;
-}
-
-/// The embedded store runs inside the agent, so this is tested with etcd only.
-#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn etcd_down_at_start() {
-    outage::dcs_down_at_start(Store::Etcd { members: 1 }).await;
-}
-
-/// With the embedded store, a DCS outage is an outage of the members: no member is left to promise anything.
-#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn the_primary_outlives_a_dcs_outage() {
-    failsafe::the_primary_outlives_a_dcs_outage(Store::Etcd { members: 1 }).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn a_switchover_follows_a_dcs_outage() {
-    failsafe::a_switchover_follows_a_dcs_outage(Store::Etcd { members: 1 }).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn a_restarted_agent_knows_the_primary() {
-    failsafe::a_restarted_agent_knows_the_primary(Store::Etcd { members: 1 }).await;
-}
-
-/// Only etcd keeps leases alive when it can write no more.
-#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn a_full_dcs_costs_no_primary() {
-    outage::a_full_dcs_costs_no_primary().await;
-}
-
-/// Only etcd's servers can be found by DNS.
-#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn etcd_is_known_to_dns_alone() {
-    discovery::etcd_is_known_to_dns_alone().await;
 }

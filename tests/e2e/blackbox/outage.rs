@@ -1,6 +1,6 @@
 //! DCS outages: no member may lead without the DCS, and the cluster recovers with it.
 
-use super::{TTL, cluster, options};
+use super::{ETCD, TTL, cluster, keeps_every_row, options, start_writers, writes};
 use hathi_test_support::yaml::SCOPE;
 use hathi_test_support::{Cluster, Store, Writers, check, sql, wait};
 use rustix::process::Signal;
@@ -10,9 +10,7 @@ use std::time::{Duration, Instant};
 /// majority left. The primary stops accepting writes before another member could get the lease.
 pub async fn dcs_out_of_reach(store: Store) {
     let cluster = cluster(store).await;
-    let leader = cluster.leader().await.expect("the leader of a healthy cluster");
-    let writers = Writers::start(&cluster).await;
-    writers.accepts_after(Instant::now()).await.expect("a write");
+    let (leader, writers) = start_writers(&cluster).await;
 
     let cut = Instant::now();
     freeze(&cluster, leader, true);
@@ -29,8 +27,8 @@ pub async fn dcs_out_of_reach(store: Store) {
 pub async fn gives_up(cluster: &Cluster, leader: usize, writers: &Writers, cut: Instant) {
     cluster
         .wait("the primary gives up", || async {
-            let port = cluster.nodes[leader].pg_port;
-            match sql::value(port, "SELECT pg_is_in_recovery()").await.as_deref() {
+            let server = cluster.nodes[leader].pg();
+            match sql::value(server, "SELECT pg_is_in_recovery()").await.as_deref() {
                 Ok("t") => Ok(()),
                 other => Err(format!("pg_is_in_recovery: {other:?}")),
             }
@@ -44,12 +42,9 @@ pub async fn gives_up(cluster: &Cluster, leader: usize, writers: &Writers, cut: 
 
 /// Checks that the whole cluster serves again, with every row that it acknowledged.
 pub async fn serves_again(cluster: &Cluster, writers: Writers) {
-    let again = writers.accepts_after(Instant::now()).await;
-    again.unwrap_or_else(|e| panic!("{e}\n{}", cluster.report()));
+    writes(cluster, &writers).await;
     cluster.healthy().await;
-    let written = writers.stop().await;
-    check::verify(cluster, &written, &[]).await;
-    check::same_rows_everywhere(cluster).await;
+    keeps_every_row(cluster, writers).await;
 }
 
 fn freeze(cluster: &Cluster, leader: usize, on: bool) {
@@ -67,14 +62,13 @@ fn freeze(cluster: &Cluster, leader: usize, on: bool) {
 
 /// etcd is full: leases are kept alive, and nothing is written. The primary keeps the leader lock for as long
 /// as that lasts, well beyond the lease, although its other records fail. They are written afterwards.
-pub async fn a_full_dcs_costs_no_primary() {
-    let cluster = cluster(Store::Etcd { members: 1 }).await;
-    let leader = cluster.leader().await.expect("the leader of a healthy cluster");
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn a_full_dcs_costs_no_primary() {
+    let cluster = cluster(ETCD).await;
+    let (leader, writers) = start_writers(&cluster).await;
     let etcd = cluster.etcd.as_ref().expect("its etcd");
     let status = || etcd.value(&format!("/service/{SCOPE}/status")).expect("written by the leader");
     let postmasters: Vec<_> = cluster.nodes.iter().map(|node| node.postmaster()).collect();
-    let writers = Writers::start(&cluster).await;
-    writers.accepts_after(Instant::now()).await.expect("a write");
     etcd.full(true).await;
     let full = Instant::now();
     let before = status();

@@ -1,10 +1,12 @@
 //! A paused cluster, in which the operator is responsible for PostgreSQL.
 
-use super::faults::{execute, leads, prepare, start};
-use super::{TTL, cluster, options};
+use super::faults::{all_are_synchronous, execute, leads, prepare, start};
+use super::{TTL, cluster, keeps_every_row, options, start_writers};
+use crate::network::network_test::NetworkTest;
+use crate::shared::{Expected, steps};
 use hathi_process::stat;
 use hathi_test_support::process::{alive, ends_with_its_parent, signal_pid};
-use hathi_test_support::{Agent, Cluster, Store, Writers, check, sql};
+use hathi_test_support::{Agent, Cluster, Store, check, sql};
 use rustix::process::Signal;
 use serde_json::json;
 use std::time::{Duration, Instant};
@@ -49,11 +51,10 @@ async fn stays(cluster: &Cluster, what: &str, holds: impl AsyncFn() -> Result<()
 
 /// Kills the primary's postmaster in pause, as `kill -9` does. No server is started or promoted, for longer
 /// than any lease. The end of the pause restores the cluster.
-pub async fn killed_postgres_stays_down_in_pause(store: Store) {
-    let cluster = cluster(store).await;
-    let leader = cluster.leader().await.expect("the leader of a healthy cluster");
-    let writers = Writers::start(&cluster).await;
-    writers.accepts_after(Instant::now()).await.expect("a write");
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn killed_postgres_stays_down_in_pause() {
+    let cluster = cluster(Store::Raft).await;
+    let (leader, writers) = start_writers(&cluster).await;
     let written = writers.stop().await;
     check::same_rows_everywhere(&cluster).await;
     set_pause(&cluster, leader, true).await;
@@ -66,7 +67,7 @@ pub async fn killed_postgres_stays_down_in_pause(store: Store) {
             return Err(format!("a postmaster {pid} runs"));
         }
         for (i, node) in cluster.nodes.iter().enumerate().filter(|(i, _)| *i != leader) {
-            let in_recovery = sql::value(node.pg_port, "SELECT pg_is_in_recovery()").await?;
+            let in_recovery = sql::value(node.pg(), "SELECT pg_is_in_recovery()").await?;
             if in_recovery != "t" {
                 return Err(format!("{i} was promoted"));
             }
@@ -111,10 +112,8 @@ async fn no_promotion_is_accepted(cluster: &Cluster, primary: usize) {
 /// lease. No PostgreSQL is touched, not even by the guard.
 pub async fn agents_come_and_go_in_pause(store: Store) {
     let mut cluster = cluster(store).await;
-    let leader = cluster.leader().await.expect("the leader of a healthy cluster");
+    let (leader, writers) = start_writers(&cluster).await;
     set_pause(&cluster, leader, true).await;
-    let writers = Writers::start(&cluster).await;
-    writers.accepts_after(Instant::now()).await.expect("a write");
     let before: Vec<_> = cluster.nodes.iter().map(|node| node.postmaster()).collect();
     for i in 0..cluster.nodes.len() {
         let status = cluster.stop_agent(i).await;
@@ -138,31 +137,22 @@ pub async fn agents_come_and_go_in_pause(store: Store) {
     assert_eq!(cluster.healthy().await, leader, "{}", cluster.report());
     let after: Vec<_> = cluster.nodes.iter().map(|node| node.postmaster()).collect();
     assert_eq!(before, after, "no PostgreSQL was restarted\n{}", cluster.report());
-    let written = writers.stop().await;
-    check::verify(&cluster, &written, &[]).await;
-    check::same_rows_everywhere(&cluster).await;
+    keeps_every_row(&cluster, writers).await;
 }
 
 /// A switchover in pause needs a named candidate. With one it happens, and the old primary comes back as a
 /// replica although the cluster is paused.
-pub async fn only_a_named_candidate_in_pause(store: Store) {
-    let cluster = cluster(store).await;
-    let old = cluster.leader().await.expect("the leader of a healthy cluster");
-    let new = (old + 1) % cluster.nodes.len();
-    let writers = Writers::start(&cluster).await;
-    writers.accepts_after(Instant::now()).await.expect("a write");
-    set_pause(&cluster, old, true).await;
+async fn only_a_named_candidate_in_pause(test: &mut NetworkTest) -> Expected {
+    let (cluster, old, new) = (&test.cluster, test.primary, test.replica());
+    set_pause(cluster, old, true).await;
     let name = |i: usize| cluster.nodes[i].name.clone();
     let anyone = cluster.send(old, "POST", "/switchover", json!({"leader": name(old)})).await;
     assert_eq!(anyone.expect("an answer").status, 400);
-    let order = json!({"leader": name(old), "candidate": name(new)});
-    cluster.switch_over(old, order).await;
+    cluster.switch_over(old, json!({"leader": name(old), "candidate": name(new)})).await;
     assert_eq!(cluster.healthy().await, new, "{}", cluster.report());
-    set_pause(&cluster, new, false).await;
-    assert_eq!(cluster.healthy().await, new, "{}", cluster.report());
-    let written = writers.stop().await;
-    check::verify(&cluster, &written, &[]).await;
-    check::same_rows_everywhere(&cluster).await;
+    set_pause(cluster, new, false).await;
+    test.led_by(new).await;
+    Expected::NEW_LEADER
 }
 
 /// The operator stops the primary and promotes the standby. A callback may move the clients' address, so it must run.
@@ -175,6 +165,7 @@ async fn a_promotion_by_hand_runs_the_callback() {
         file["postgresql"]["callbacks"] = json!({"on_start": script, "on_role_change": script});
     });
     start(&mut cluster).await;
+    all_are_synchronous(&cluster).await;
     set_pause(&cluster, 0, true).await;
     let postmaster = cluster.nodes[0].postmaster().expect("it runs");
     signal_pid(postmaster, Signal::INT);
@@ -216,4 +207,8 @@ async fn postgres_outlives_its_parent_in_pause() {
     cluster.healthy().await;
     assert!(sql::value(cluster.nodes[0].pg(), "SELECT 1").await.is_ok(), "{}", cluster.report());
     assert_eq!(cluster.nodes[0].postmaster(), Some(postmaster), "{}", cluster.report());
+}
+
+steps! {
+    quick: only_a_named_candidate_in_pause;
 }

@@ -1,19 +1,21 @@
 //! Planned changes by an operator. None of them may lose an acknowledged row.
 
-use super::cluster;
+use super::{cluster, start_writers};
+use crate::network::network_test::NetworkTest;
+use crate::shared::{Expected, steps};
 use hathi_test_support::process::{alive, belonging_to};
-use hathi_test_support::{Cluster, Store, StoreServers, Writers, check, sql};
-use serde_json::json;
+use hathi_test_support::{Cluster, Store, StoreServers, check, sql};
+use serde_json::{Value, json};
 use std::time::Instant;
 
-/// Three agents that start at once without data form one cluster. SIGTERM leaves no process behind.
+/// Three agents that start at once without data form one cluster, which survives a power cut. SIGTERM leaves no process behind.
 pub async fn bootstrap_of_three(store: Store) {
     let mut cluster = cluster(store).await;
     let leader = cluster.leader().await.expect("the leader of a healthy cluster");
     let identity = "SELECT system_identifier FROM pg_control_system()";
     let mut systems = Vec::new();
     for (i, node) in cluster.nodes.iter().enumerate() {
-        systems.push(sql::value(node.pg_port, identity).await.expect("the system identifier"));
+        systems.push(sql::value(node.pg(), identity).await.expect("the system identifier"));
         let expected =
             if i == leader { ("/primary", "/replica") } else { ("/replica", "/primary") };
         assert_eq!(
@@ -34,11 +36,7 @@ pub async fn bootstrap_of_three(store: Store) {
     }
     assert!(systems.windows(2).all(|w| w[0] == w[1]), "one system everywhere: {systems:?}");
 
-    let writers = Writers::start(&cluster).await;
-    writers.accepts_after(Instant::now()).await.expect("a write");
-    let written = writers.stop().await;
-    check::verify(&cluster, &written, &[]).await;
-    check::same_rows_everywhere(&cluster).await;
+    restart_of_everything(&mut cluster).await;
 
     for i in (0..cluster.nodes.len()).rev() {
         let postmaster = cluster.nodes[i].postmaster().expect("a running PostgreSQL");
@@ -56,57 +54,11 @@ pub async fn bootstrap_of_three(store: Store) {
     }
 }
 
-/// The lock moves to the named candidate and back again.
-///
-/// Proves INV-23.
-pub async fn switchover_to_and_fro(store: Store) {
-    let cluster = cluster(store).await;
-    let first = cluster.leader().await.expect("the leader of a healthy cluster");
-    let second = (first + 1) % cluster.nodes.len();
-    let writers = Writers::start(&cluster).await;
-    writers.accepts_after(Instant::now()).await.expect("a write");
-    for (from, to) in [(first, second), (second, first)] {
-        switch(&cluster, from, to).await;
-        writers.accepts_after(Instant::now()).await.expect("a write");
-        assert_eq!(cluster.healthy().await, to, "{}", cluster.report());
-    }
-    let written = writers.stop().await;
-    check::verify(&cluster, &written, &[]).await;
-    check::same_rows_everywhere(&cluster).await;
-}
-
-async fn switch(cluster: &Cluster, from: usize, to: usize) {
-    let (leader, candidate) = (&cluster.nodes[from].name, &cluster.nodes[to].name);
-    let order = json!({"leader": leader, "candidate": candidate});
-    let answer = cluster.switch_over(from, order).await;
-    assert!(answer.body.contains(candidate.as_str()), "{}", answer.body);
-}
-
-/// SIGTERM of the primary's agent: PostgreSQL shuts down cleanly, and another member takes over.
-pub async fn sigterm_of_the_primarys_agent(store: Store) {
-    let mut cluster = cluster(store).await;
-    let old = cluster.leader().await.expect("the leader of a healthy cluster");
-    let writers = Writers::start(&cluster).await;
-    writers.accepts_after(Instant::now()).await.expect("a write");
-    let status = cluster.stop_agent(old).await;
-    assert!(status.success(), "{status}\n{}", cluster.report());
-    assert!(cluster.nodes[old].postmaster().is_none(), "PostgreSQL outlived its agent");
-    let new = cluster.another_leader(old).await;
-    writers.accepts_after(Instant::now()).await.expect("a write");
-    cluster.start_agent(old);
-    assert_eq!(cluster.healthy().await, new, "{}", cluster.report());
-    let written = writers.stop().await;
-    check::verify(&cluster, &written, &[]).await;
-    check::same_rows_everywhere(&cluster).await;
-}
-
 /// Everything loses power, including the DCS. The cluster recovers by itself with every row.
-pub async fn restart_of_everything(store: Store) {
-    let mut cluster = cluster(store).await;
-    let writers = Writers::start(&cluster).await;
-    writers.accepts_after(Instant::now()).await.expect("a write");
+async fn restart_of_everything(cluster: &mut Cluster) {
+    let (_, writers) = start_writers(cluster).await;
     let written = writers.stop().await;
-    check::same_rows_everywhere(&cluster).await;
+    check::same_rows_everywhere(cluster).await;
     for i in 0..cluster.nodes.len() {
         cluster.kill_node(i);
     }
@@ -119,9 +71,57 @@ pub async fn restart_of_everything(store: Store) {
         cluster.start_agent(i);
     }
     cluster.healthy().await;
-    check::verify(&cluster, &written, &[]).await;
+    check::verify(cluster, &written, &[]).await;
     let leader = cluster.leader().await.expect("the leader of a healthy cluster");
     let insert = "INSERT INTO hathi_rows (id, node) VALUES (0, 0)";
-    sql::query(cluster.nodes[leader].pg_port, insert).await.expect("it takes writes again");
-    check::same_rows_everywhere(&cluster).await;
+    sql::query(cluster.nodes[leader].pg(), insert).await.expect("it takes writes again");
+    check::same_rows_everywhere(cluster).await;
+}
+
+/// Orders a switchover to `to` through this member, which shows the new leader as soon as it has answered. Waits until
+/// `to` accepts writes, and all others follow it.
+pub async fn switch_over(test: &mut NetworkTest, through: usize, to: usize) {
+    let cluster = &test.cluster;
+    let (leader, candidate) = (&cluster.nodes[test.primary].name, &cluster.nodes[to].name);
+    let order = json!({"leader": leader, "candidate": candidate});
+    let answer = cluster.switch_over(through, order).await;
+    assert!(answer.body.contains(candidate.as_str()), "{}", answer.body);
+    let view = cluster.get(through, "/cluster").await.expect("an answer").json();
+    let leads = |member: &Value| member["role"] == "leader" && member["name"] == *candidate;
+    assert!(view["members"].as_array().is_some_and(|all| all.iter().any(leads)), "{view}");
+    takes_over(test, to).await;
+}
+
+/// Checks that `new` accepts the next row, and waits until the cluster is ready for the loss of this primary.
+pub async fn takes_over(test: &mut NetworkTest, new: usize) {
+    assert_eq!(test.writes(Instant::now()).await, new, "{}", test.cluster.report());
+    assert_eq!(test.ready().await, new, "{}", test.cluster.report());
+    test.primary = new;
+}
+
+/// The lock moves to the named candidate and back again.
+///
+/// Proves INV-23.
+async fn switchover_to_and_fro(test: &mut NetworkTest) -> Expected {
+    let (first, second, third) = (test.primary, test.replica(), test.other_replica());
+    switch_over(test, first, second).await;
+    switch_over(test, third, first).await;
+    Expected::new_leaders(2)
+}
+
+/// SIGTERM of the primary's agent: PostgreSQL shuts down cleanly, and another member takes over.
+async fn sigterm_of_the_primarys_agent(test: &mut NetworkTest) -> Expected {
+    let old = test.primary;
+    let status = test.cluster.stop_agent(old).await;
+    assert!(status.success(), "{status}\n{}", test.cluster.report());
+    assert!(test.cluster.nodes[old].postmaster().is_none(), "PostgreSQL outlived its agent");
+    let new = test.writes(Instant::now()).await;
+    test.cluster.start_agent(old);
+    test.led_by(new).await;
+    Expected::NEW_LEADER
+}
+
+steps! {
+    quick: switchover_to_and_fro on each_store;
+    full: sigterm_of_the_primarys_agent;
 }

@@ -1,25 +1,20 @@
 //! A planned stop waits for what is behind, while the primary still serves.
 
 use super::faults::{
-    all_are_synchronous, execute, has_marks, key_has, leads, mark, prepare, start, start_standbys,
+    all_are_synchronous, execute, has_marks, key_has, leads, mark, prepare, start_standbys,
 };
 use super::problems::shows;
+use super::{configure, planned};
+use crate::network::network_test::NetworkTest;
+use crate::shared::{Expected, steps};
 use hathi_test_support::process::{pause_pid, signal_pid};
 use hathi_test_support::{Cluster, sql, yaml};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-async fn two_nodes(dcs: Value) -> Cluster {
-    let mut cluster = prepare(2, dcs).await;
-    start(&mut cluster).await;
-    has_marks(&cluster, 1, "first").await;
-    cluster
-}
-
 /// Starts two nodes in strict mode, where nothing can be committed before the second one streams.
 async fn strict_pair(parameters: Value) -> Cluster {
-    let dcs =
-        json!({"synchronous_mode": true, "synchronous_mode_strict": true, "catch_up_timeout": 100});
+    let dcs = json!({"synchronous_mode_strict": true, "catch_up_timeout": 100});
     let mut cluster = prepare(2, dcs).await;
     cluster.change_file(0, |file| yaml::merge(&mut file["postgresql"]["parameters"], &parameters));
     cluster.start_agent(0);
@@ -36,44 +31,50 @@ async fn switch_over(cluster: &Cluster) {
 }
 
 /// PostgreSQL would let the report hold the replay for an hour.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_report_is_ended_before_the_cut() {
+async fn a_report_is_ended_before_the_cut(test: &mut NetworkTest) -> Expected {
+    let (cluster, old, new) = (&test.cluster, test.primary, test.replica());
     let parameters = json!({"max_standby_streaming_delay": -1});
-    let cluster =
-        two_nodes(json!({"catch_up_timeout": 100, "postgresql": {"parameters": parameters}})).await;
-    let report = sql::query(cluster.nodes[1].pg(), "SELECT pg_sleep(3600) FROM marks");
+    configure(cluster, json!({"postgresql": {"parameters": parameters}})).await;
+    shows(cluster, new, "SHOW max_standby_streaming_delay", "-1").await;
+    execute(cluster, old, "CREATE TABLE marks (id serial, name text)").await;
+    mark(cluster, old, "first").await;
+    has_marks(cluster, new, "first").await;
+    let report = sql::query(cluster.nodes[new].pg(), "SELECT pg_sleep(3600) FROM marks");
     let operator = async {
-        let count = "SELECT count(*) FROM pg_stat_activity WHERE";
-        shows(&cluster, 1, &format!("{count} wait_event = 'PgSleep'"), "1").await;
-        execute(&cluster, 0, "ALTER TABLE marks ADD COLUMN note text").await;
-        mark(&cluster, 0, "second").await;
+        let (cluster, count) = (&test.cluster, "SELECT count(*) FROM pg_stat_activity WHERE");
+        shows(cluster, new, &format!("{count} wait_event = 'PgSleep'"), "1").await;
+        execute(cluster, old, "ALTER TABLE marks ADD COLUMN note text").await;
+        mark(cluster, old, "second").await;
         let is_held = format!("{count} backend_type = 'startup' AND wait_event_type = 'Lock'");
-        shows(&cluster, 1, &is_held, "1").await;
-        switch_over(&cluster).await;
+        shows(cluster, new, &is_held, "1").await;
+        planned::switch_over(test, old, new).await;
     };
     let (report, ()) = tokio::join!(report, operator);
     assert!(report.is_err(), "the report was ended");
-    cluster.logged(1, "the leader waits for my replay").await;
-    has_marks(&cluster, 1, "first second").await;
+    test.cluster.logged(new, "the leader waits for my replay").await;
+    has_marks(&test.cluster, new, "first second").await;
+    Expected::NEW_LEADER
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_refusal_names_the_backlog_and_changes_nothing() {
-    let cluster = two_nodes(json!({"catch_up_timeout": 8})).await;
+async fn a_refusal_names_the_backlog_and_changes_nothing(test: &mut NetworkTest) -> Expected {
+    let (cluster, old, new) = (&test.cluster, test.primary, test.replica());
+    configure(cluster, json!({"catch_up_timeout": 8})).await;
     let startup = "SELECT pid FROM pg_stat_activity WHERE backend_type = 'startup'";
-    let startup = sql::value(cluster.nodes[1].pg(), startup).await.expect("a process");
-    let (startup, before) = (startup.parse().expect("a pid"), cluster.nodes[0].postmaster());
+    let startup = sql::value(cluster.nodes[new].pg(), startup).await.expect("a process");
+    let (startup, before) = (startup.parse().expect("a pid"), cluster.nodes[old].postmaster());
     pause_pid(startup);
-    execute(&cluster, 0, "CREATE TABLE bulk AS SELECT generate_series(1, 50000)").await;
-    let (code, said) = cluster.run_ctl(0, "switchover --force").await;
+    execute(cluster, old, "CREATE TABLE bulk AS SELECT generate_series(1, 50000)").await;
+    let name = &cluster.nodes[new].name;
+    let (code, said) =
+        cluster.run_ctl(old, &format!("switchover --force --candidate {name}")).await;
     signal_pid(startup, Signal::CONT);
     assert_eq!(code, 1, "{said}\n{}", cluster.report());
-    assert!(said.contains("still serves, and waits: node2 has"), "{said}");
+    assert!(said.contains(&format!("still serves, and waits: {name} has")), "{said}");
     assert!(said.contains("of WAL to replay: that did not catch up in time"), "{said}");
-    assert_eq!(cluster.nodes[0].postmaster(), before);
-    mark(&cluster, 0, "second").await;
-    has_marks(&cluster, 1, "first second").await;
-    switch_over(&cluster).await;
+    assert_eq!(cluster.nodes[old].postmaster(), before);
+    test.streams(new, old).await;
+    planned::switch_over(test, old, new).await;
+    Expected::NEW_LEADER
 }
 
 /// Only the former primary can confirm the commits of its successor, and it cannot stop before its archiver is done.
@@ -110,4 +111,9 @@ async fn the_only_standby_restarts_from_a_new_checkpoint() {
     let is_later = format!("SELECT redo_lsn >= '{end}' FROM pg_control_checkpoint()");
     let is_later = sql::value(cluster.nodes[1].pg(), &is_later).await;
     assert_eq!(is_later.as_deref(), Ok("t"), "{}", cluster.report());
+}
+
+steps! {
+    quick: a_report_is_ended_before_the_cut;
+    full: a_refusal_names_the_backlog_and_changes_nothing;
 }

@@ -1,24 +1,17 @@
 //! A switchover loads the primary's pages on the candidate, if `pg_prewarm` is installed.
 
-use super::cluster;
-use hathi_test_support::{Cluster, Store, sql};
+use super::planned::switch_over;
+use crate::network::network_test::NetworkTest;
+use crate::shared::{Expected, steps};
+use hathi_test_support::sql;
 use serde_json::json;
 
 /// Counts the pages of the table that a server has in its buffers.
 const BUFFERED: &str = "SELECT count(*) FROM pg_buffercache \
                         WHERE relfilenode = pg_relation_filenode('hot') AND relforknumber = 0";
 
-async fn switch_over(cluster: &Cluster, old: usize, new: usize) {
-    let order = json!({"leader": cluster.nodes[old].name, "candidate": cluster.nodes[new].name});
-    cluster.switch_over(old, order).await;
-    assert_eq!(cluster.healthy().await, new);
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_new_primary_has_the_pages_of_the_old_one() {
-    let cluster = cluster(Store::Etcd { members: 1 }).await;
-    let old = cluster.healthy().await;
-    let new = (old + 1) % 3;
+async fn the_new_primary_has_the_pages_of_the_old_one(test: &mut NetworkTest) -> Expected {
+    let (cluster, old, new) = (&test.cluster, test.primary, test.replica());
     let (primary, candidate) = (cluster.nodes[old].pg(), cluster.nodes[new].pg());
     for statement in [
         "CREATE SCHEMA \"My tools\"; CREATE EXTENSION pg_prewarm SCHEMA \"My tools\"",
@@ -37,18 +30,28 @@ async fn the_new_primary_has_the_pages_of_the_old_one() {
     let has_replayed = format!("SELECT 1 WHERE pg_last_wal_replay_lsn() >= '{end}'");
     cluster.wait("the replay", || sql::value(candidate, &has_replayed)).await;
     sql::query(candidate, "CHECKPOINT").await.expect("a restartpoint");
-    let answer = cluster.send(new, "POST", "/restart", json!({})).await.expect("an answer");
-    assert_eq!(answer.status, 200, "{}", answer.body);
-    cluster.healthy().await;
+    // The primary forgets the pages of earlier steps, which would leave no room for the table on the candidate.
+    for node in [old, new] {
+        let answer = cluster.send(node, "POST", "/restart", json!({})).await.expect("an answer");
+        assert_eq!(answer.status, 200, "{}", answer.body);
+        test.ready().await;
+    }
     assert_eq!(sql::value(candidate, BUFFERED).await.expect("a count"), "0");
 
     let pages = sql::value(primary, "SELECT \"My tools\".pg_prewarm('hot')").await.expect("pages");
-    switch_over(&cluster, old, new).await;
+    switch_over(test, old, new).await;
     assert_eq!(sql::value(candidate, BUFFERED).await.expect("a count"), pages);
-    assert!(!cluster.nodes[old].data().join("autoprewarm.blocks").exists());
+    assert!(!test.cluster.nodes[old].data().join("autoprewarm.blocks").exists());
 
     let give_away = "CREATE ROLE app; ALTER SCHEMA \"My tools\" OWNER TO app";
     sql::query(candidate, give_away).await.expect("another owner");
-    switch_over(&cluster, new, old).await;
-    cluster.logged(new, "must belong to a superuser").await;
+    switch_over(test, new, old).await;
+    test.cluster.logged(new, "must belong to a superuser").await;
+    let undo = "DROP SCHEMA \"My tools\" CASCADE; DROP ROLE app; DROP EXTENSION pg_buffercache";
+    sql::query(primary, undo).await.expect(undo);
+    Expected::new_leaders(2)
+}
+
+steps! {
+    full: the_new_primary_has_the_pages_of_the_old_one;
 }

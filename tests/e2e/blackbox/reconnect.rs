@@ -1,23 +1,26 @@
 //! A standby whose stream ends does not sleep for `wal_retrieve_retry_interval`.
 
-use super::options;
+use super::faults::execute;
+use super::planned::switch_over;
+use super::{options, ready};
+use crate::network::network_test::NetworkTest;
+use crate::shared::{Expected, steps};
 use hathi_test_support::{Cluster, Store, process, sql};
 use rustix::process::Signal;
 use serde_json::json;
+use std::time::Instant;
+
+async fn set_retry_interval(cluster: &Cluster, node: usize, value: &str) {
+    execute(cluster, node, &format!("ALTER SYSTEM SET wal_retrieve_retry_interval = {value}"))
+        .await;
+    execute(cluster, node, "SELECT pg_reload_conf()").await;
+}
 
 /// By itself PostgreSQL would try again after an hour.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_standby_is_back_with_its_primary() {
-    let mut options = options(Store::Etcd { members: 1 }).postgresql(17);
-    options.nodes = 2;
-    let cluster = Cluster::start(options).await;
-    let leader = cluster.healthy().await;
-    let (primary, standby) = (&cluster.nodes[leader], &cluster.nodes[1 - leader]);
-    for statement in
-        ["ALTER SYSTEM SET wal_retrieve_retry_interval = '1h'", "SELECT pg_reload_conf()"]
-    {
-        sql::query(standby.pg(), statement).await.expect("a long interval");
-    }
+async fn a_standby_is_back_with_its_primary(test: &mut NetworkTest) -> Expected {
+    let (cluster, leader) = (&test.cluster, test.primary);
+    let (primary, standby) = (&cluster.nodes[leader], &cluster.nodes[test.replica()]);
+    set_retry_interval(cluster, test.replica(), "'1h'").await;
     let before = standby.postmaster();
     // PostgreSQL's own retry may serve for the first restart. The second one comes within the same hour.
     for _ in 0..2 {
@@ -26,23 +29,25 @@ async fn a_standby_is_back_with_its_primary() {
         let streams = || async {
             // A new position changes the leader's record again, in case a busy standby missed the first signal.
             sql::query(primary.pg(), "SELECT pg_create_restore_point('test')").await?;
-            cluster.looks_healthy(1).await
+            cluster.looks_healthy(2).await
         };
         cluster.wait("the standby streams", streams).await;
+        test.writes(Instant::now()).await;
     }
     assert_eq!(standby.postmaster(), before);
+    set_retry_interval(cluster, test.replica(), "DEFAULT").await;
+    Expected::INTERRUPTION
 }
 
 /// The log has each step of a switchover, up to the first standby.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_steps_of_a_switchover_are_logged() {
-    let mut options = options(Store::Etcd { members: 1 });
-    options.local = json!({"log": {"loggers": {"hathi::step": "DEBUG"}}});
-    let cluster = Cluster::start(options).await;
-    let old = cluster.healthy().await;
-    let (new, other) = ((old + 1) % 3, (old + 2) % 3);
-    let order = json!({"leader": cluster.nodes[old].name, "candidate": cluster.nodes[new].name});
-    cluster.switch_over(old, order).await;
+async fn the_steps_of_a_switchover_are_logged(test: &mut NetworkTest) -> Expected {
+    let (old, new, other) = (test.primary, test.replica(), test.other_replica());
+    for node in [old, new, other] {
+        test.cluster
+            .change_file(node, |file| file["log"]["loggers"]["hathi::step"] = json!("DEBUG"));
+        test.cluster.logged(node, "configuration reloaded").await;
+    }
+    switch_over(test, old, new).await;
     for (node, step) in [
         (old, "the signal to stop is sent"),
         (new, "store: acquire leader took "),
@@ -51,8 +56,9 @@ async fn the_steps_of_a_switchover_are_logged() {
         (other, "follow took "),
         (new, "the first standby, "),
     ] {
-        cluster.logged(node, step).await;
+        test.cluster.logged(node, step).await;
     }
+    Expected::NEW_LEADER
 }
 
 /// The test holds the startup process, so that the end of the stream and the request reach it together.
@@ -75,12 +81,8 @@ async fn a_promotion_does_not_wait_for_the_next_attempt_to_stream() {
         if now == first { Err(format!("still {now}")) } else { Ok(()) }
     };
     cluster.wait("a new stream", streams_again).await;
-    for statement in
-        ["ALTER SYSTEM SET wal_retrieve_retry_interval = '1h'", "SELECT pg_reload_conf()"]
-    {
-        sql::query(standby.pg(), statement).await.expect("a long interval");
-    }
-    cluster.healthy().await;
+    set_retry_interval(&cluster, 1 - leader, "'1h'").await;
+    ready(&cluster).await;
 
     let startup = "SELECT pid FROM pg_stat_activity WHERE backend_type = 'startup'";
     let startup =
@@ -102,4 +104,9 @@ async fn a_promotion_does_not_wait_for_the_next_attempt_to_stream() {
     let (_, ()) = tokio::join!(switchover, promoted);
     let writes = || sql::query(standby.pg(), "CREATE TABLE IF NOT EXISTS promoted ()");
     cluster.wait("a write on the new primary", writes).await;
+}
+
+steps! {
+    quick: a_standby_is_back_with_its_primary;
+    full: the_steps_of_a_switchover_are_logged;
 }

@@ -1,6 +1,6 @@
 //! The records of a cluster in the DCS, as a Patroni member would read them.
 
-use super::options;
+use super::{options, ready};
 use hathi_test_support::yaml::SCOPE;
 use hathi_test_support::{Cluster, Store, sql};
 use serde_json::{Value, json};
@@ -24,7 +24,8 @@ async fn versions_and_slots_of_members() {
     }
     assert_eq!(value(&cluster, "optime/leader"), None, "nobody is older than 2.1");
 
-    let leader = cluster.leader().await.expect("the leader of a healthy cluster");
+    let leader = ready(&cluster).await;
+    the_log_names_the_method_of_a_copy(&cluster, (leader + 1) % 3).await;
     let (next, dead) = ((leader + 1) % 3, (leader + 2) % 3);
     let slot = cluster.nodes[dead].name.clone();
     let retained = |cluster: &Cluster| {
@@ -64,11 +65,6 @@ async fn versions_and_slots_of_members() {
         .await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn the_log_names_the_method_of_a_copy() {
-    let mut two_nodes = options(Store::Etcd { members: 1 });
-    two_nodes.nodes = 2;
-    let cluster = Cluster::start(two_nodes).await;
-    let replica = 1 - cluster.healthy().await;
+async fn the_log_names_the_method_of_a_copy(cluster: &Cluster, replica: usize) {
     cluster.logged(replica, "replica has been created using basebackup").await;
 }

@@ -1,29 +1,31 @@
 //! `hathi ctl dcs remove` with the external stores. The embedded one is in `store_changes`.
 
-use super::options;
 use super::problems::shows;
+use super::{options, ready};
 use hathi_test_support::{Cluster, Store, sql};
-use serde_json::json;
+use serde_json::{Value, json};
 
-/// The node that is removed. It is the synchronous standby, and the first node leads.
+/// The node that is removed. It is the first synchronous standby, and the first node leads.
 const LEAVING: usize = 2;
 /// The address that it publishes, so that it has lines of its own in pg_hba.conf.
 const ADDRESS: &str = "127.0.0.2";
 
-async fn start(store: Store) -> Cluster {
+/// Counts the standbys whose confirmation counts.
+const SYNCHRONOUS: &str =
+    "SELECT count(*) FROM pg_stat_replication WHERE sync_state IN ('sync', 'quorum')";
+
+async fn start(store: Store, dcs: Value) -> Cluster {
     let mut options = options(store);
-    options.dcs = json!({"synchronous_mode": true});
-    options.local = json!({"postgresql": {"pg_hba_members": ["host all nobody {address} reject"]}});
+    options.dcs = dcs;
     let mut cluster = Cluster::prepare(options).await;
     let address = format!("{ADDRESS}:{}", cluster.nodes[LEAVING].pg_port);
     cluster.change_file(LEAVING, |file| file["postgresql"]["connect_address"] = json!(address));
     cluster.start_agent(0);
     cluster.wait("the first leader", || cluster.leader()).await;
     cluster.start_agent(LEAVING);
-    shows(&cluster, 0, "SELECT count(*) FROM pg_stat_replication WHERE sync_state = 'sync'", "1")
-        .await;
+    shows(&cluster, 0, SYNCHRONOUS, "1").await;
     cluster.start_agent(1);
-    cluster.healthy().await;
+    ready(&cluster).await;
     cluster
 }
 
@@ -36,12 +38,14 @@ async fn ctl(cluster: &Cluster, words: &str, code: i32, expected: &str) {
     );
 }
 
-/// Waits until the primary has the slot and the line in pg_hba.conf of the leaving node, or neither.
+/// Waits until the primary has the slot and the lines in pg_hba.conf of the leaving node, or neither.
 async fn wait_for_traces(cluster: &Cluster, count: &str) {
     let name = &cluster.nodes[LEAVING].name;
     let slots = format!("SELECT count(*) FROM pg_replication_slots WHERE slot_name = '{name}'");
     shows(cluster, 0, &slots, count).await;
-    let lines = format!("SELECT count(*) FROM pg_hba_file_rules WHERE address = '{ADDRESS}'");
+    let lines = format!(
+        "SELECT count(DISTINCT address) FROM pg_hba_file_rules WHERE address = '{ADDRESS}'"
+    );
     shows(cluster, 0, &lines, count).await;
 }
 
@@ -62,7 +66,7 @@ async fn remove(cluster: &Cluster) {
 }
 
 async fn a_node_is_removed_taken_back_and_replaced(store: Store) {
-    let mut cluster = start(store).await;
+    let mut cluster = start(store, json!({})).await;
     let name = cluster.nodes[LEAVING].name.clone();
     let leader = format!("dcs remove --force {}", cluster.nodes[0].name);
     ctl(&cluster, &leader, 1, "has the leader lock").await;
@@ -94,7 +98,7 @@ async fn a_node_is_removed_taken_back_and_replaced(store: Store) {
     assert_eq!(all["removed_members"], serde_json::json!({}));
 }
 
-macro_rules! on_stores {
+macro_rules! with_stores {
     ($($name:ident: $store:expr),* $(,)?) => {
         $(#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
         async fn $name() {
@@ -103,25 +107,29 @@ macro_rules! on_stores {
     };
 }
 
-on_stores! {
-    with_etcd: Store::Etcd { members: 1 },
-    with_etcd_v2: Store::EtcdV2 { members: 1 },
-    with_consul: Store::Consul { members: 1 },
-    with_zookeeper: Store::ZooKeeper { members: 1 },
-    with_redis: Store::Redis,
+with_stores!(with_etcd: Store::Etcd { members: 1 });
+
+mod long {
+    use super::*;
+
+    with_stores! {
+        with_etcd_v2: Store::EtcdV2 { members: 1 },
+        with_consul: Store::Consul { members: 1 },
+        with_zookeeper: Store::ZooKeeper { members: 1 },
+        with_redis: Store::Redis,
+    }
 }
 
 /// The node stops, commits go on, and the slot waits for the end of the pause.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn the_synchronous_standby_is_removed_in_a_pause() {
-    let mut cluster = start(Store::Etcd { members: 1 }).await;
+    let mut cluster = start(Store::Etcd { members: 1 }, json!({"synchronous_mode": true})).await;
     ctl(&cluster, "pause --wait", 0, "paused").await;
     let command = format!("dcs remove --force {}", cluster.nodes[LEAVING].name);
     ctl(&cluster, &command, 0, "stays until you resume").await;
     cluster.await_end(LEAVING).await;
     assert_eq!(cluster.nodes[LEAVING].postmaster(), None);
-    shows(&cluster, 0, "SELECT count(*) FROM pg_stat_replication WHERE sync_state = 'sync'", "1")
-        .await;
+    shows(&cluster, 0, SYNCHRONOUS, "1").await;
     sql::query(cluster.nodes[0].pg(), "CREATE TABLE t ()").await.unwrap();
     ctl(&cluster, "resume --wait", 0, "resumed").await;
     wait_for_traces(&cluster, "0").await;

@@ -1,8 +1,10 @@
 //! SIGUSR2 replaces the agent by a newer build while PostgreSQL goes on. tests/scripts/package-smoke does the same with
 //! a package.
 
-use super::{TTL, options};
-use hathi_test_support::{Cluster, Store, Writers, check, osuser, program};
+use super::{TTL, options, start_writers};
+use crate::network::network_test::NetworkTest;
+use crate::shared::{Expected, steps};
+use hathi_test_support::{Cluster, Store, check, osuser, program};
 use rustix::process::Signal;
 use serde_json::json;
 use std::os::unix::fs::MetadataExt;
@@ -10,8 +12,7 @@ use std::path::Path;
 use std::time::Instant;
 
 fn replacements(cluster: &Cluster, i: usize) -> usize {
-    let log = std::fs::read_to_string(cluster.nodes[i].log()).unwrap();
-    log.matches("replaces the previous agent").count()
+    cluster.nodes[i].log_text().matches("replaces the previous agent").count()
 }
 
 pub async fn agents_are_replaced_under_writers(store: Store) {
@@ -20,12 +21,12 @@ pub async fn agents_are_replaced_under_writers(store: Store) {
     let new = program::copy(Path::new(crate::hathi()), staged.path());
     assert!(std::fs::read(&path).unwrap() != std::fs::read(&new).unwrap(), "the same build twice");
     let mut options = options(store);
+    // The earlier build also runs `hathi init`, so the files are those that its users have.
     options.hathi.clone_from(&path);
     let cluster = Cluster::start(options).await;
-    let leader = cluster.healthy().await;
+    let (leader, writers) = start_writers(&cluster).await;
     let postmasters = || cluster.nodes.iter().map(|node| node.postmaster()).collect::<Vec<_>>();
     let before = postmasters();
-    let writers = Writers::start(&cluster).await;
     std::fs::rename(new, &path).unwrap();
     let runs_the_new_build = |i: usize| {
         let running = format!("/proc/{}/exe", cluster.nodes[i].agent_pid().unwrap());
@@ -54,25 +55,25 @@ pub async fn agents_are_replaced_under_writers(store: Store) {
     check::verify(&cluster, &writers.stop().await, &[]).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn a_replacement_is_refused_or_waits() {
-    let mut options = options(Store::Raft);
-    options.nodes = 1;
-    let cluster = Cluster::start(options).await;
-    let (file, postmaster) = (cluster.nodes[0].yaml(), cluster.nodes[0].postmaster());
+async fn a_replacement_is_refused_or_waits(test: &mut NetworkTest) -> Expected {
+    let (cluster, leader) = (&test.cluster, test.primary);
+    let file = cluster.nodes[leader].yaml();
     let text = std::fs::read(&file).unwrap();
     std::fs::write(&file, "scope: [").unwrap();
-    cluster.signal_agent(0, Signal::USR2);
-    cluster.logged(0, "the agent is not replaced").await;
+    cluster.signal_agent(leader, Signal::USR2);
+    cluster.logged(leader, "the agent is not replaced").await;
     std::fs::write(&file, text).unwrap();
 
     let later = json!({"schedule": "2099-01-01T00:00:00+00:00"});
-    assert_eq!(cluster.send(0, "POST", "/restart", later).await.unwrap().status, 202);
-    cluster.signal_agent(0, Signal::USR2);
-    cluster.logged(0, "waits: a restart is scheduled").await;
-    assert_eq!(replacements(&cluster, 0), 0);
-    let _ = cluster.send(0, "DELETE", "/restart", json!({})).await;
-    cluster.logged(0, "replaces the previous agent").await;
-    cluster.healthy().await;
-    assert_eq!(cluster.nodes[0].postmaster(), postmaster, "{}", cluster.report());
+    assert_eq!(cluster.send(leader, "POST", "/restart", later).await.unwrap().status, 202);
+    cluster.signal_agent(leader, Signal::USR2);
+    cluster.logged(leader, "waits: a restart is scheduled").await;
+    assert_eq!(replacements(cluster, leader), 0);
+    let _ = cluster.send(leader, "DELETE", "/restart", json!({})).await;
+    cluster.logged(leader, "replaces the previous agent").await;
+    Expected::CALM
+}
+
+steps! {
+    quick: a_replacement_is_refused_or_waits;
 }

@@ -1,27 +1,32 @@
 //! A router follows a cluster through a switchover.
 
-use super::options;
+use super::configure;
+use super::planned::takes_over;
+use crate::network::network_test::NetworkTest;
+use crate::shared::{Expected, steps};
 use hathi_test_support::wait::PATIENCE;
-use hathi_test_support::{Cluster, Store, sql};
+use hathi_test_support::{Node, rest, sql};
 use serde_json::{Value, json};
-use std::net::SocketAddr;
+use std::process::Stdio;
 use std::time::{Duration, Instant};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
+use tokio::io::AsyncReadExt;
+use tokio::process::{Child, Command};
 use tokio::time::timeout;
 
 /// The events of one member.
 struct EventStream {
-    stream: TcpStream,
+    curl: Child,
     heard: String,
 }
 
 impl EventStream {
-    async fn open(member: SocketAddr, query: &str) -> Self {
-        let mut stream = TcpStream::connect(member).await.expect("the API listens");
-        let request = format!("GET /events?select=traffic{query} HTTP/1.1\r\nHost: x\r\n\r\n");
-        stream.write_all(request.as_bytes()).await.expect("the request is sent");
-        Self { stream, heard: String::new() }
+    fn open(member: &Node, query: &str) -> Self {
+        let mut curl = Command::new("curl");
+        curl.args(["-sSN", "--noproxy", "*", "--cacert"]).args(member.authority());
+        curl.args(["--user", &format!("{}:{}", rest::USER, rest::PASSWORD)]);
+        curl.arg(format!("https://{}/events?select=traffic{query}", member.rest()));
+        let curl = curl.stdout(Stdio::piped()).kill_on_drop(true).spawn().expect("curl");
+        Self { curl, heard: String::new() }
     }
 
     /// Waits for an event of this name whose data `is_it` accepts.
@@ -41,7 +46,8 @@ impl EventStream {
                     }
                 }
                 let mut part = [0; 8192];
-                let length = self.stream.read(&mut part).await.expect("the stream goes on");
+                let stream = self.curl.stdout.as_mut().expect("a pipe");
+                let length = stream.read(&mut part).await.expect("the stream goes on");
                 assert!(length > 0, "the stream ended before {name}");
                 self.heard.push_str(&String::from_utf8_lossy(&part[..length]));
             }
@@ -52,15 +58,12 @@ impl EventStream {
 
 /// The old leader accepts writes until the router has paused its clients. The answer and an event tell how long each
 /// step took, and the new leader accepts writes when the answer comes.
-pub async fn a_switchover_waits_for_a_router(store: Store) {
-    let mut options = options(store);
-    options.dcs = json!({"router_pause_timeout": 10});
-    let cluster = Cluster::start(options).await;
-    let old = cluster.leader().await.expect("the leader of a healthy cluster");
-    let new = (old + 1) % cluster.nodes.len();
+async fn a_switchover_waits_for_a_router(test: &mut NetworkTest) -> Expected {
+    let (cluster, old, new) = (&test.cluster, test.primary, test.replica());
+    configure(cluster, json!({"router_pause_timeout": 10})).await;
     let (from, to) = (&cluster.nodes[old].name, &cluster.nodes[new].name);
-    let mut old_events = EventStream::open(cluster.nodes[old].rest(), "&pauses=pool").await;
-    let mut new_events = EventStream::open(cluster.nodes[new].rest(), "").await;
+    let mut old_events = EventStream::open(&cluster.nodes[old], "&pauses=pool");
+    let mut new_events = EventStream::open(&cluster.nodes[new], "");
     old_events.wait("traffic", |event| event["writes"] == true).await;
     new_events.wait("traffic", |event| event["reads"] == true).await;
 
@@ -73,7 +76,7 @@ pub async fn a_switchover_waits_for_a_router(store: Store) {
         assert_eq!((&announced["from"], &announced["to"]), (&json!(from), &json!(to)));
         assert_eq!(event["writes"], true, "{event}");
         let write = "CREATE TABLE before_the_stop (id int)";
-        sql::query(cluster.nodes[old].pg_port, write).await.expect("it accepts writes still");
+        sql::query(cluster.nodes[old].pg(), write).await.expect("it accepts writes still");
         let paused = json!({"switchover": announced["id"], "router": "pool"});
         let answer = cluster.send(old, "POST", "/switchover/paused", paused).await;
         assert_eq!(answer.expect("an answer").status, 200);
@@ -100,5 +103,10 @@ pub async fn a_switchover_waits_for_a_router(store: Store) {
         let first = steps["routers_paused"].as_u64().expect("a duration");
         assert_eq!(done["without_writes_ms"], sum - first, "{done}");
     }
-    assert_eq!(cluster.healthy().await, new, "{}", cluster.report());
+    takes_over(test, new).await;
+    Expected::NEW_LEADER
+}
+
+steps! {
+    quick: a_switchover_waits_for_a_router;
 }

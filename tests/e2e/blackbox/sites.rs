@@ -13,6 +13,8 @@ async fn start(store: Store, cross_site: &str) -> Cluster {
     let mut options = options(store);
     options.nodes = SITES.len();
     options.dcs = json!({"synchronous_mode": true, "synchronous_cross_site": cross_site});
+    // After the loss of one of two sites, a strict primary would wait for it.
+    options.dcs["synchronous_mode_strict"] = json!(false);
     let mut cluster = Cluster::prepare(options).await;
     for (node, site) in SITES.iter().enumerate() {
         cluster.change_file(node, |file| file["site"] = json!(site));

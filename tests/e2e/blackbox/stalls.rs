@@ -18,10 +18,11 @@ async fn start(cluster: &mut Cluster) -> (usize, usize) {
 /// The standby's agent answers, so nothing else shows the fault.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_commit_that_waits_names_its_standby() {
-    let mut cluster = two_nodes(json!({"synchronous_mode": true})).await;
+    // Fast failover gives such a standby up before a commit has waited for long.
+    let mut cluster = two_nodes(json!({"fast_failover": "off"})).await;
     let (leader, standby) = start(&mut cluster).await;
     let is_synchronous = || async {
-        let answer = cluster.get(standby, "/sync").await?;
+        let answer = cluster.get(standby, "/quorum").await?;
         if answer.status == 200 { Ok(()) } else { Err(answer.body) }
     };
     cluster.wait("a synchronous standby", is_synchronous).await;

@@ -1,9 +1,12 @@
 //! Synchronous replication on real servers: a commit that a client saw confirmed is there after every
 //! failover, without an exception for the last moment.
 
-use super::options;
+use super::planned::switch_over;
+use super::{configure, keeps_every_row, options, start_writers, writes};
+use crate::network::network_test::NetworkTest;
+use crate::shared::{Expected, steps};
 use hathi_test_support::process::Process;
-use hathi_test_support::{Cluster, Store, Writers, check, osuser, sql, wait, yaml};
+use hathi_test_support::{Cluster, Store, Writers, osuser, sql, wait, yaml};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 use std::process::Command;
@@ -87,110 +90,74 @@ async fn synchronous_now(
     Ok((leader, names.iter().map(|name| cluster.index(name)).collect()))
 }
 
-async fn patch(cluster: &Cluster, i: usize, change: Value) {
-    let answer = cluster.send(i, "PATCH", "/config", change).await.expect("an answer");
-    assert_eq!(answer.status, 200, "{}", answer.body);
-}
-
-async fn writers(cluster: &Cluster) -> Writers {
-    let writers = Writers::start(cluster).await;
-    writers.accepts_after(Instant::now()).await.expect("a write");
-    writers
-}
-
 async fn accepts(cluster: &Cluster, writers: &Writers, after: Instant) -> usize {
     let row = writers.accepts_after(after).await;
     row.unwrap_or_else(|why| panic!("{why}\n{}", cluster.report())).node
 }
 
-/// Checks that no acknowledged row is gone, and that all nodes agree.
-async fn whole(cluster: &Cluster, writers: Writers) {
-    let written = writers.stop().await;
-    check::verify(cluster, &written, &[]).await;
-    check::same_rows_everywhere(cluster).await;
+/// Turns priority mode on, and returns the synchronous standby when the cluster is armed again.
+async fn use_priority_mode(test: &NetworkTest) -> usize {
+    configure(&test.cluster, json!({"synchronous_mode": true})).await;
+    synchronous_standby(test).await
+}
+
+async fn synchronous_standby(test: &NetworkTest) -> usize {
+    let (leader, standbys) = synchronous(&test.cluster, Kind::Priority, 1).await;
+    assert_eq!([leader, test.ready().await], [test.primary; 2], "{}", test.cluster.report());
+    standbys[0]
 }
 
 /// The primary's machine dies, twice. The synchronous standby takes over, and no row is lost.
 ///
 /// Proves INV-6.
-pub async fn a_dead_primary_costs_no_row(store: Store) {
-    let mut cluster = cluster_with(store, json!({"synchronous_mode": true})).await;
-    let (mut leader, mut standbys) = synchronous(&cluster, Kind::Priority, 1).await;
-    let writers = writers(&cluster).await;
+async fn a_dead_primary_costs_no_row(test: &mut NetworkTest) -> Expected {
+    let mut standby = use_priority_mode(test).await;
     for _ in 0..2 {
-        cluster.kill_node(leader);
-        let killed = Instant::now();
-        let new = cluster.another_leader(leader).await;
-        assert_eq!(vec![new], standbys, "only it could\n{}", cluster.report());
-        accepts(&cluster, &writers, killed + Duration::from_secs(1)).await;
-        cluster.start_agent(leader);
-        cluster.healthy().await;
-        (leader, standbys) = synchronous(&cluster, Kind::Priority, 1).await;
-        assert_eq!(leader, new);
+        let old = test.primary;
+        test.cluster.kill_node(old);
+        let (new, _) = test.another_writes(old, Instant::now()).await;
+        assert_eq!(new, standby, "only it could\n{}", test.cluster.report());
+        test.cluster.start_agent(old);
+        test.led_by(new).await;
+        standby = synchronous_standby(test).await;
     }
-    whole(&cluster, writers).await;
+    Expected::new_leaders(2)
 }
 
 /// The same in quorum mode, with the crash of PostgreSQL alone.
 ///
 /// Proves INV-7, INV-10.
-pub async fn a_crashed_primary_costs_no_row_by_quorum(store: Store) {
-    let dcs = json!({"synchronous_mode": "quorum", "primary_start_timeout": 0});
-    let cluster = cluster_with(store, dcs).await;
-    let (mut leader, _) = synchronous(&cluster, Kind::Quorum, 2).await;
-    let writers = writers(&cluster).await;
+async fn a_crashed_primary_costs_no_row_by_quorum(test: &mut NetworkTest) -> Expected {
+    configure(&test.cluster, json!({"primary_start_timeout": 0})).await;
     for _ in 0..3 {
-        cluster.kill_postmaster(leader);
-        let killed = Instant::now();
-        let new = cluster.another_leader(leader).await;
-        accepts(&cluster, &writers, killed + Duration::from_millis(500)).await;
-        cluster.healthy().await;
-        (leader, _) = synchronous(&cluster, Kind::Quorum, 2).await;
-        assert_eq!(leader, new);
+        test.cluster.kill_postmaster(test.primary);
+        let (new, _) = test.another_writes(test.primary, Instant::now()).await;
+        test.led_by(new).await;
+        assert_eq!(synchronous(&test.cluster, Kind::Quorum, 2).await.0, new);
     }
-    whole(&cluster, writers).await;
+    Expected::new_leaders(3)
 }
 
 /// A switchover goes only to the synchronous standby, and the roles change accordingly.
-pub async fn switchover_goes_to_the_synchronous_standby(store: Store) {
-    let cluster = cluster_with(store, json!({"synchronous_mode": true})).await;
-    let (leader, standbys) = synchronous(&cluster, Kind::Priority, 1).await;
-    let writers = writers(&cluster).await;
-    let standby = standbys[0];
+async fn switchover_goes_to_the_synchronous_standby(test: &mut NetworkTest) -> Expected {
+    let (cluster, leader, standby) = (&test.cluster, test.primary, use_priority_mode(test).await);
     let other = (0..3).find(|i| *i != leader && *i != standby).expect("a third node");
-    let order = |from: usize, to: usize| json!({"leader": cluster.nodes[from].name, "candidate": cluster.nodes[to].name});
-    let refused = cluster.send(leader, "POST", "/switchover", order(leader, other)).await;
-    let refused = refused.expect("an answer");
+    let order =
+        json!({"leader": cluster.nodes[leader].name, "candidate": cluster.nodes[other].name});
+    let refused = cluster.send(leader, "POST", "/switchover", order).await.expect("an answer");
     assert_eq!(refused.status, 412, "{}\n{}", refused.body, cluster.report());
     assert!(refused.body.contains("sync"), "{}", refused.body);
-    for (from, to) in [(leader, standby), (standby, leader)] {
-        cluster
-            .wait("the former leader as synchronous standby", || async {
-                let (_, standbys) = synchronous_now(&cluster, Kind::Priority, 1).await?;
-                if standbys == [to] { Ok(()) } else { Err(format!("{standbys:?}")) }
-            })
-            .await;
-        cluster.switch_over(from, order(from, to)).await;
-        assert_eq!(accepts(&cluster, &writers, Instant::now()).await, to, "{}", cluster.report());
-        assert_eq!(cluster.healthy().await, to, "{}", cluster.report());
-        if to == standby {
-            // The new leader may have chosen the third node, but the way back needs the former leader.
-            let third = &cluster.nodes[other];
-            patch_tag(&cluster, other, &third.name).await;
-        }
-    }
-    whole(&cluster, writers).await;
-}
+    switch_over(test, leader, standby).await;
 
-/// Excludes a node from the choice for good: `nosync` in its own file, and a reload.
-async fn patch_tag(cluster: &Cluster, i: usize, name: &str) {
-    let path = cluster.nodes[i].yaml();
-    let text = std::fs::read_to_string(&path).expect("its file");
-    let mut file: Value = serde_json::from_str(&text).expect("JSON, as the harness writes it");
-    file["tags"]["nosync"] = json!(true);
-    std::fs::write(&path, file.to_string()).expect("its file written");
-    let answer = cluster.send(i, "POST", "/reload", json!({})).await.expect("an answer");
-    assert_eq!(answer.status, 202, "{name}: {}", answer.body);
+    // The new leader may have chosen the third node, but the way back needs the former leader.
+    test.cluster.tag(other, &json!({"nosync": true})).await;
+    let is_chosen = || async {
+        let (_, standbys) = synchronous_now(&test.cluster, Kind::Priority, 1).await?;
+        if standbys == [leader] { Ok(()) } else { Err(format!("{standbys:?}")) }
+    };
+    test.cluster.wait("the former leader as synchronous standby", is_chosen).await;
+    switch_over(test, standby, leader).await;
+    Expected::new_leaders(2)
 }
 
 /// A standby that is no member and uses this name, as the leader of another standby cluster may.
@@ -202,18 +169,19 @@ fn namesake(cluster: &Cluster, leader: usize, name: &str) -> Process {
     let port = cluster.nodes[leader].pg_port;
     let conninfo = format!("host=127.0.0.1 port={port} user=replicator application_name={name}");
     command.args(["--synchronous", "--no-loop", "-d", &conninfo, "-D"]).arg(&dir);
-    command.env("PGPASSWORD", "dummy-repl");
+    let login = &cluster.nodes[leader].file()["postgresql"]["authentication"]["replication"];
+    command.env("PGPASSWORD", login["password"].as_str().expect("a password"));
     Process::start(command, &cluster.dir().join("elsewhere.log"))
 }
 
-/// A lost synchronous standby is replaced. Without any standby the primary continues alone, as
-/// `synchronous_mode_strict: false` says (with a DCS that outlives the nodes).
+/// A lost synchronous standby is replaced.
 ///
 /// Meanwhile another standby uses the name of the first synchronous one. Its confirmations must not count.
-pub async fn a_lost_standby_is_replaced(store: Store) {
-    let mut cluster = cluster_with(store, json!({"synchronous_mode": true})).await;
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn a_lost_standby_is_replaced() {
+    let mut cluster = cluster_with(Store::Raft, json!({"synchronous_mode": true})).await;
     let (leader, standbys) = synchronous(&cluster, Kind::Priority, 1).await;
-    let writers = writers(&cluster).await;
+    let (_, writers) = start_writers(&cluster).await;
     let borne = standbys[0];
     let stranger = namesake(&cluster, leader, &cluster.nodes[borne].name);
     let (_, standbys) = cluster
@@ -236,30 +204,20 @@ pub async fn a_lost_standby_is_replaced(store: Store) {
     let names = sql::value(cluster.nodes[leader].pg(), "SHOW synchronous_standby_names").await;
     assert_eq!(names, Ok(format!("\"/{}\"", cluster.nodes[borne].name)));
     drop(stranger);
-    let mut down = vec![lost];
-    // With the embedded store, two dead nodes of three are also the end of the DCS.
-    if store != Store::Raft {
-        cluster.kill_node(standbys[0]);
-        let killed = Instant::now();
-        assert_eq!(accepts(&cluster, &writers, killed + Duration::from_secs(1)).await, leader);
-        down.push(standbys[0]);
-    }
-    for i in down {
-        cluster.start_agent(i);
-    }
+    cluster.start_agent(lost);
     assert_eq!(cluster.healthy().await, leader);
     synchronous(&cluster, Kind::Priority, 1).await;
-    whole(&cluster, writers).await;
+    keeps_every_row(&cluster, writers).await;
 }
 
 /// Strict mode: without a standby no commit is confirmed, and nothing is lost when one is back.
-pub async fn strict_waits_for_a_standby(store: Store) {
-    let dcs = json!({"synchronous_mode": true, "synchronous_mode_strict": true});
-    let cluster = cluster_with(store, dcs).await;
-    let (leader, _) = synchronous(&cluster, Kind::Priority, 1).await;
-    let writers = writers(&cluster).await;
-    let others: Vec<usize> = (0..3).filter(|i| *i != leader).collect();
-    // The members of the DCS continue. Only the databases stop.
+async fn strict_waits_for_a_standby(test: &mut NetworkTest) -> Expected {
+    // With fast failover a primary stops if it hears neither its standbys nor the store.
+    configure(&test.cluster, json!({"fast_failover": "off"})).await;
+    use_priority_mode(test).await;
+    let (cluster, writers, leader) = (&test.cluster, &test.writers, test.primary);
+    let (others, began) = ([test.replica(), test.other_replica()], Instant::now());
+    // The agents would start their servers again.
     for &i in &others {
         cluster.signal_agent(i, Signal::STOP);
         cluster.kill_postmaster(i);
@@ -285,25 +243,23 @@ pub async fn strict_waits_for_a_standby(store: Store) {
     for &i in &others {
         cluster.signal_agent(i, Signal::CONT);
     }
-    accepts(&cluster, &writers, alone).await;
-    cluster.healthy().await;
-    whole(&cluster, writers).await;
+    Expected::INTERRUPTION.held_for(began.elapsed())
 }
 
 /// The mode is turned on, changed to quorum and turned off while clients write, with one document each.
 ///
 /// Before and after it the user's own value is in force. A standby has none in priority mode, and a placeholder in quorum mode.
 pub async fn switched_on_and_off(store: Store) {
-    let own = json!({"postgresql": {"parameters": {"synchronous_standby_names": "ANY 1 (*)"}}});
-    let cluster = cluster_with(store, own).await;
+    let own = json!({"parameters": {"synchronous_standby_names": "ANY 1 (*)"}});
+    let cluster = cluster_with(store, json!({"synchronous_mode": false, "postgresql": own})).await;
     let leader = cluster.leader().await.expect("the leader of a healthy cluster");
     let names = "SHOW synchronous_standby_names";
     let names_of = |i: usize| sql::value(cluster.nodes[i].pg(), names);
     assert_eq!(names_of(leader).await.as_deref(), Ok("ANY 1 (*)"));
-    let writers = writers(&cluster).await;
-    patch(&cluster, leader, json!({"synchronous_mode": true})).await;
+    let (_, writers) = start_writers(&cluster).await;
+    configure(&cluster, json!({"synchronous_mode": true})).await;
     synchronous(&cluster, Kind::Priority, 1).await;
-    patch(&cluster, leader, json!({"synchronous_node_count": 2})).await;
+    configure(&cluster, json!({"synchronous_node_count": 2})).await;
     synchronous(&cluster, Kind::Priority, 2).await;
     let standbys_have = async |expected: &str| {
         for i in (0..3).filter(|i| *i != leader) {
@@ -315,10 +271,10 @@ pub async fn switched_on_and_off(store: Store) {
         }
     };
     standbys_have("").await;
-    patch(&cluster, leader, json!({"synchronous_mode": "quorum"})).await;
+    configure(&cluster, json!({"synchronous_mode": "quorum"})).await;
     synchronous(&cluster, Kind::Quorum, 2).await;
     standbys_have("1 (__patroni_strict_sync_replica_placeholder__)").await;
-    patch(&cluster, leader, json!({"synchronous_mode": null})).await;
+    configure(&cluster, json!({"synchronous_mode": null})).await;
     cluster
         .wait("the user's own value again", || async {
             let names = names_of(leader).await?;
@@ -332,15 +288,15 @@ pub async fn switched_on_and_off(store: Store) {
             }
         })
         .await;
-    assert_eq!(accepts(&cluster, &writers, Instant::now()).await, leader);
-    whole(&cluster, writers).await;
+    assert_eq!(writes(&cluster, &writers).await, leader);
+    keeps_every_row(&cluster, writers).await;
 }
 
 /// Everything loses power at once. The next leader is a member that `/sync` names, and every row is there.
 pub async fn a_power_cut_costs_no_row(store: Store) {
     let mut cluster = cluster_with(store, json!({"synchronous_mode": true})).await;
     synchronous(&cluster, Kind::Priority, 1).await;
-    let writers = writers(&cluster).await;
+    let (_, writers) = start_writers(&cluster).await;
     for i in 0..cluster.nodes.len() {
         cluster.kill_node(i);
     }
@@ -348,7 +304,12 @@ pub async fn a_power_cut_costs_no_row(store: Store) {
         cluster.start_agent(i);
     }
     cluster.healthy().await;
-    accepts(&cluster, &writers, Instant::now()).await;
+    writes(&cluster, &writers).await;
     synchronous(&cluster, Kind::Priority, 1).await;
-    whole(&cluster, writers).await;
+    keeps_every_row(&cluster, writers).await;
+}
+
+steps! {
+    quick: switchover_goes_to_the_synchronous_standby;
+    full: a_dead_primary_costs_no_row, a_crashed_primary_costs_no_row_by_quorum, strict_waits_for_a_standby;
 }

@@ -1,10 +1,13 @@
 //! Tags of a node on real servers: which members may take over, from which member a new node is copied, and
 //! from which member a replica streams.
 
-use super::faults::{has_marks, key_has, leads, mark, prepare, start};
-use super::options;
+use super::faults::leads;
+use super::planned::takes_over;
+use super::{configure, options, ready};
+use crate::network::network_test::NetworkTest;
+use crate::shared::{Expected, steps};
 use hathi_test_support::{Cluster, Store, sql};
-use serde_json::json;
+use serde_json::{Value, json};
 
 async fn ask(cluster: &Cluster, i: usize, sql: &str) -> Result<String, String> {
     sql::value(cluster.nodes[i].pg(), sql).await
@@ -26,12 +29,12 @@ const STREAMING_STANDBYS_QUERY: &str = "SELECT coalesce(string_agg(application_n
                        FROM pg_stat_replication WHERE state = 'streaming'";
 
 /// The leader's node dies while both replicas have all of its WAL. The preferred replica takes over, and an
-/// excluded one never does, although it has the same position.
+/// excluded one never does, although it has the same position. A writer would make the positions differ.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn the_preferred_replica_takes_over() {
     let mut cluster = Cluster::start(options(Store::Raft)).await;
     for nobody in [0, -1] {
-        let leader = cluster.healthy().await;
+        let leader = ready(&cluster).await;
         let (first, second) = ((leader + 1) % 3, (leader + 2) % 3);
         // First with the lower of two priorities, then excluded.
         let low =
@@ -58,17 +61,22 @@ async fn the_preferred_replica_takes_over() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_leader_goes_back_to_the_preferred_node() {
-    let mut cluster = prepare(2, json!({"failback_after": 1})).await;
-    start(&mut cluster).await;
-    has_marks(&cluster, 1, "first").await;
-    cluster.tag(1, &json!({"failover_priority": 2})).await;
-    leads(&cluster, 1).await;
-    cluster.logged(0, "it has a higher failover_priority, and it has been healthy for 1 s").await;
-    key_has(&cluster, "history", "switchover").await;
-    mark(&cluster, 1, "second").await;
-    has_marks(&cluster, 0, "first second").await;
+async fn the_leader_goes_back_to_the_preferred_node(test: &mut NetworkTest) -> Expected {
+    let (cluster, old, preferred) = (&test.cluster, test.primary, test.replica());
+    configure(cluster, json!({"failback_after": 1})).await;
+    cluster.tag(preferred, &json!({"failover_priority": 2})).await;
+    leads(cluster, preferred).await;
+    cluster.logged(old, "it has a higher failover_priority, and it has been healthy for 1 s").await;
+    takes_over(test, preferred).await;
+    let is_on_record = || async {
+        let history = test.cluster.get(preferred, "/history").await?.json();
+        let last = history.as_array().and_then(|rows| rows.last()).map_or_default(Value::to_string);
+        let is_it =
+            last.contains("switchover") && last.contains(&test.cluster.nodes[preferred].name);
+        if is_it { Ok(()) } else { Err(last) }
+    };
+    test.cluster.wait("the switchover in the history", is_on_record).await;
+    Expected::NEW_LEADER
 }
 
 /// A third node is copied from the replica that offers itself. It streams from the configured member, from
@@ -128,4 +136,8 @@ async fn replicas_stream_from_the_configured_member() {
         .await;
     cluster.tag(2, &json!({})).await;
     cluster.healthy().await;
+}
+
+steps! {
+    quick: the_leader_goes_back_to_the_preferred_node;
 }

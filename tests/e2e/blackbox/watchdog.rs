@@ -4,7 +4,7 @@
 
 use super::options;
 use hathi_test_support::process::pause_pid;
-use hathi_test_support::{Cluster, Store, wait};
+use hathi_test_support::{Cluster, Store, wait, yaml};
 use rustix::process::Signal;
 use serde_json::json;
 use std::io::{Read, Write};
@@ -104,6 +104,8 @@ async fn the_watchdog_is_kept_alive_by_renewals_only() {
     let device = Device::new();
     let mut one_node = options(Store::Raft);
     one_node.nodes = 1;
+    // With a renewal every two seconds, a silence shows soon.
+    one_node.dcs = yaml::timing(20);
     one_node.local = json!({
         "watchdog": {"mode": "required", "driver": "testing", "device": device.path()}
     });
