@@ -37,7 +37,7 @@ pub mod router;
 pub mod servers;
 pub mod sql;
 pub mod stall;
-mod tls;
+pub mod tls;
 pub mod wait;
 pub mod writers;
 pub mod yaml;
