@@ -12,13 +12,17 @@ use serde_json::{Value, json};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+fn options(store: Store) -> ClusterOptions {
+    ClusterOptions::new(Agent::Patroni, store, crate::hathi()).with_patronis_defaults()
+}
+
 /// A healthy cluster of three with these agents.
 async fn cluster_of(agents: [Agent; 3]) -> Cluster {
     cluster_on(Store::Etcd { members: 1 }, agents).await
 }
 
 async fn cluster_on(store: Store, agents: [Agent; 3]) -> Cluster {
-    let options = ClusterOptions::new(Agent::Patroni, store, crate::hathi());
+    let options = options(store);
     let mut cluster = Cluster::prepare(options).await;
     for (i, agent) in agents.into_iter().enumerate() {
         cluster.nodes[i].agent = agent;
@@ -31,7 +35,7 @@ async fn cluster_on(store: Store, agents: [Agent; 3]) -> Cluster {
 /// A healthy cluster with these agents and this dynamic configuration, which turns synchronous mode on.
 async fn synchronous_cluster_of(agents: &[Agent], dcs: Value) -> Cluster {
     let store = Store::Etcd { members: 1 };
-    let mut options = ClusterOptions::new(Agent::Patroni, store, crate::hathi());
+    let mut options = options(store);
     options.nodes = agents.len();
     options.dcs = dcs;
     let mut cluster = Cluster::prepare(options).await;
@@ -46,7 +50,7 @@ async fn synchronous_cluster_of(agents: &[Agent], dcs: Value) -> Cluster {
 /// A healthy cluster in failsafe mode, in which every member knows the map.
 async fn failsafe_cluster_of(agents: [Agent; 3]) -> Cluster {
     let store = Store::Etcd { members: 1 };
-    let mut options = ClusterOptions::new(Agent::Patroni, store, crate::hathi());
+    let mut options = options(store);
     options.dcs = json!({"failsafe_mode": true});
     let mut cluster = Cluster::prepare(options).await;
     for (i, agent) in agents.into_iter().enumerate() {
@@ -142,21 +146,6 @@ async fn each_leads_in_turn_by_the_real_patronictl() {
     each_leads_in_turn(Store::Etcd { members: 1 }, &[0, 1, 2, 1, 0]).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn each_leads_in_turn_on_etcd_v2() {
-    each_leads_in_turn(Store::EtcdV2 { members: 1 }, &[0, 1, 2]).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn each_leads_in_turn_on_consul() {
-    each_leads_in_turn(Store::Consul { members: 1 }, &[0, 1, 2]).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn each_leads_in_turn_on_zookeeper() {
-    each_leads_in_turn(Store::ZooKeeper { members: 1 }, &[0, 1, 2]).await;
-}
-
 async fn each_leads_in_turn(store: Store, turns: &[usize]) {
     let cluster = cluster_on(store, [Agent::Hathi, Agent::Patroni, Agent::Hathi]).await;
     let writers = Writers::start(&cluster).await;
@@ -246,18 +235,6 @@ pub async fn change_agent(cluster: &mut Cluster, node: usize, to: Agent) {
     cluster.nodes[node].agent = to;
     cluster.start_agent(node);
     cluster.healthy().await;
-}
-
-/// Patroni is the leader and its node dies: a hathi member takes over when the lease ends. Then the other way
-/// round.
-#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn each_takes_over_from_the_others_dead_leader() {
-    each_takes_over(Store::Etcd { members: 1 }).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn each_takes_over_from_a_dead_leader_on_etcd_v2() {
-    each_takes_over(Store::EtcdV2 { members: 1 }).await;
 }
 
 async fn each_takes_over(store: Store) {
@@ -519,12 +496,6 @@ async fn each_leads_in_turn_on_kubernetes() {
     each_leads_in_turn(Store::Kubernetes { endpoints: true }, &[0, 1, 2]).await;
 }
 
-/// The same in ConfigMaps.
-#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn each_leads_in_turn_on_kubernetes_config_maps() {
-    each_leads_in_turn(Store::Kubernetes { endpoints: false }, &[1, 2, 0]).await;
-}
-
 /// A member of Patroni would go on with its old data, so the upgrade is refused.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_major_upgrade_is_refused_beside_patroni() {
@@ -537,4 +508,44 @@ async fn a_major_upgrade_is_refused_beside_patroni() {
         [&format!("{patroni}: it does not answer; if it runs Patroni"), "nothing was changed"];
     is_refused(&cluster, &request(17, ""), &expected).await;
     assert_eq!(postmasters(), before);
+}
+
+mod quick {
+    use super::*;
+
+    /// Patroni is the leader and its node dies: a hathi member takes over when the lease ends. Then the other way
+    /// round.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+    async fn each_takes_over_from_the_others_dead_leader() {
+        each_takes_over(Store::Etcd { members: 1 }).await;
+    }
+}
+
+mod long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+    async fn each_leads_in_turn_on_etcd_v2() {
+        each_leads_in_turn(Store::EtcdV2 { members: 1 }, &[0, 1, 2]).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+    async fn each_leads_in_turn_on_consul() {
+        each_leads_in_turn(Store::Consul { members: 1 }, &[0, 1, 2]).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+    async fn each_leads_in_turn_on_zookeeper() {
+        each_leads_in_turn(Store::ZooKeeper { members: 1 }, &[0, 1, 2]).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+    async fn each_leads_in_turn_on_kubernetes_config_maps() {
+        each_leads_in_turn(Store::Kubernetes { endpoints: false }, &[1, 2, 0]).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+    async fn each_takes_over_from_a_dead_leader_on_etcd_v2() {
+        each_takes_over(Store::EtcdV2 { members: 1 }).await;
+    }
 }

@@ -16,36 +16,28 @@ async fn start(options: ClusterOptions, sizes: &[usize]) -> Formation {
     Formation::start(options, Extension::StandIn, sizes).await
 }
 
-/// The stand-in refuses a row unless the server has the deadline of the call.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_formation_begins_and_a_worker_switches_over() {
-    let formation = start(options(ETCD), &[2, 2]).await;
-    let cluster = &formation.cluster;
-    let etcd = cluster.etcd.as_ref().expect("the store");
-    for (key, expected) in
-        [("0/leader", Some("node1")), ("1/leader", Some("node3")), ("leader", None)]
-    {
-        let value = etcd.value(&format!("/service/{}/{key}", yaml::SCOPE));
-        assert_eq!(value.as_deref(), expected, "{key}");
-    }
-    let settings = "SHOW shared_preload_libraries; SHOW wal_level; SHOW max_prepared_transactions";
-    for i in 0..cluster.nodes.len() {
-        assert_eq!(formation.execute(i, settings).await, ["citus", "logical", "120"]);
-    }
-    let (code, list) = cluster.run_ctl(3, "list").await;
-    assert!(code == 0 && cluster.nodes.iter().all(|node| list.contains(&node.name)), "{list}");
+async fn each_group_changes_its_primary() {
+    // A primary that has crashed is replaced, and not started again.
+    let options = ClusterOptions { dcs: json!({"primary_start_timeout": 0}), ..options(ETCD) };
+    let formation = start(options, &[2, 2]).await;
+    a_worker_switches_over_in_maintenance_mode(&formation).await;
+    the_coordinator_fails_over(&formation).await;
+    a_lock_that_stays_keeps_no_row_from_moving(&formation).await;
+}
 
-    formation.switch_over_unnoticed(1).await;
+/// Kills the primary of a group of two, and waits until the formation is ready with the other node.
+async fn fail_over(formation: &Formation, group: usize) {
+    let old = formation.leader(group).await;
+    let new = formation.groups[group].clone().find(|node| *node != old).expect("a standby");
+    formation.cluster.kill_postmaster(old);
+    shows(&formation.cluster, new, "SELECT pg_is_in_recovery()", "f").await;
+    formation.ready().await;
 }
 
 /// The new primary takes over its own row, and the announcements of the workers.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_coordinator_fails_over() {
-    let options = ClusterOptions { dcs: json!({"primary_start_timeout": 0}), ..options(ETCD) };
-    let formation = start(options, &[2, 2]).await;
-    formation.cluster.kill_postmaster(0);
-    shows(&formation.cluster, 1, "SELECT pg_is_in_recovery()", "f").await;
-    formation.ready().await;
+async fn the_coordinator_fails_over(formation: &Formation) {
+    fail_over(formation, 0).await;
     formation.switch_over_unnoticed(1).await;
 }
 
@@ -95,16 +87,12 @@ async fn a_paused_or_stopped_group_holds_up_no_other() {
 }
 
 /// A prepared transaction stands for a session that cannot be ended.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lock_that_stays_keeps_no_row_from_moving() {
-    let options = ClusterOptions { dcs: json!({"primary_start_timeout": 0}), ..options(ETCD) };
-    let formation = start(options, &[1, 2]).await;
+async fn a_lock_that_stays_keeps_no_row_from_moving(formation: &Formation) {
+    let coordinator = formation.leader(0).await;
     let hold = "BEGIN; SELECT pg_advisory_xact_lock_shared(1); PREPARE TRANSACTION 'stuck'";
-    formation.execute(0, hold).await;
-    formation.cluster.kill_postmaster(1);
-    shows(&formation.cluster, 2, "SELECT pg_is_in_recovery()", "f").await;
-    formation.ready().await;
-    assert_eq!(formation.execute(0, PAUSED_GROUPS).await, ["1"]);
+    formation.execute(coordinator, hold).await;
+    fail_over(formation, 1).await;
+    assert_eq!(formation.execute(coordinator, PAUSED_GROUPS).await, ["1"]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -143,21 +131,30 @@ async fn each_problem_is_reported_and_ends() {
 }
 
 /// The table and the pause of the writes do not depend on the pause of the agents.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_worker_switches_over_in_maintenance_mode() {
-    let formation = start(options(ETCD), &[1, 2]).await;
-    for leader in [0, 1] {
-        let answer = formation.cluster.send(leader, "PATCH", "/config", json!({"pause": true}));
-        assert_eq!(answer.await.expect("an answer").status, 200);
-    }
-    for i in 0..3 {
-        formation.cluster.decides_in_pause(i, true).await;
-    }
+async fn a_worker_switches_over_in_maintenance_mode(formation: &Formation) {
+    let pause = async |is_on: bool| {
+        for (group, members) in formation.groups.iter().enumerate() {
+            let leader = formation.leader(group).await;
+            let answer =
+                formation.cluster.send(leader, "PATCH", "/config", json!({"pause": is_on}));
+            assert_eq!(answer.await.expect("an answer").status, 200);
+            for i in members.clone() {
+                formation.cluster.decides_in_pause(i, is_on).await;
+            }
+        }
+    };
+    pause(true).await;
     formation.switch_over_unnoticed(1).await;
+    pause(false).await;
+    formation.ready().await;
 }
 
 async fn start_with_patroni() -> Formation {
-    start(ClusterOptions { agent: Agent::Patroni, ..options(ETCD) }, &[2, 2]).await
+    start(
+        ClusterOptions { agent: Agent::Patroni, ..options(ETCD).with_patronis_defaults() },
+        &[2, 2],
+    )
+    .await
 }
 
 /// Patroni's coordinator holds and releases the writes for hathi's workers.
@@ -202,10 +199,44 @@ macro_rules! on_other_stores {
 }
 
 on_other_stores! {
-    on_etcd_v2: Store::EtcdV2 { members: 1 },
-    on_consul: Store::Consul { members: 1 },
-    on_zookeeper: Store::ZooKeeper { members: 1 },
-    on_redis: Store::Redis,
     on_kubernetes_with_endpoints: Store::Kubernetes { endpoints: true },
-    on_kubernetes_with_config_maps: Store::Kubernetes { endpoints: false },
+}
+
+mod long {
+    use super::*;
+
+    on_other_stores! {
+        on_etcd_v2: Store::EtcdV2 { members: 1 },
+        on_consul: Store::Consul { members: 1 },
+        on_zookeeper: Store::ZooKeeper { members: 1 },
+        on_redis: Store::Redis,
+        on_kubernetes_with_config_maps: Store::Kubernetes { endpoints: false },
+    }
+}
+
+mod quick {
+    use super::*;
+
+    /// The stand-in refuses a row unless the server has the deadline of the call.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_formation_begins_and_a_worker_switches_over() {
+        let formation = start(options(ETCD), &[2, 2]).await;
+        let cluster = &formation.cluster;
+        let etcd = cluster.etcd.as_ref().expect("the store");
+        for (key, expected) in
+            [("0/leader", Some("node1")), ("1/leader", Some("node3")), ("leader", None)]
+        {
+            let value = etcd.value(&format!("/service/{}/{key}", yaml::SCOPE));
+            assert_eq!(value.as_deref(), expected, "{key}");
+        }
+        let settings =
+            "SHOW shared_preload_libraries; SHOW wal_level; SHOW max_prepared_transactions";
+        for i in 0..cluster.nodes.len() {
+            assert_eq!(formation.execute(i, settings).await, ["citus", "logical", "200"]);
+        }
+        let (code, list) = cluster.run_ctl(3, "list").await;
+        assert!(code == 0 && cluster.nodes.iter().all(|node| list.contains(&node.name)), "{list}");
+
+        formation.switch_over_unnoticed(1).await;
+    }
 }

@@ -1,9 +1,11 @@
 //! Failover slots of PostgreSQL 17: a consumer of changes continues on each new primary where it was.
 
 use super::options;
+use super::problems::shows;
+use super::slots::ready;
 use hathi_test_support::wait::PATIENCE;
 use hathi_test_support::{Cluster, ClusterOptions, Store, sql};
-use serde_json::json;
+use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::ops::Range;
 use std::time::{Duration, Instant};
@@ -77,11 +79,11 @@ async fn until_ready(cluster: &Cluster, leader: usize, standby: usize, told: &mu
         // PostgreSQL writes one every 15 s if there is something to write.
         run(cluster, leader, "SELECT pg_log_standby_snapshot()").await;
         read(cluster, leader, told).await;
-        let ready = sql::value(cluster.nodes[standby].pg(), &is_ready).await;
-        if ready.as_deref() == Ok("t") {
+        let answer = sql::value(cluster.nodes[standby].pg(), &is_ready).await;
+        if answer.as_deref() == Ok("t") {
             return;
         }
-        assert!(began.elapsed() < PATIENCE, "not ready: {ready:?}\n{}", cluster.report());
+        assert!(began.elapsed() < PATIENCE, "not ready: {answer:?}\n{}", cluster.report());
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
 }
@@ -97,7 +99,7 @@ async fn copy_anew(cluster: &Cluster, standby: usize) {
             .ok_or("no new server".to_owned())
     };
     cluster.wait("the new copy runs", runs).await;
-    cluster.healthy().await;
+    ready(cluster).await;
 }
 
 fn has_all(cluster: &Cluster, told: &BTreeSet<u32>, rows: Range<u32>, when: &str) {
@@ -120,20 +122,10 @@ async fn a_consumer_misses_nothing() {
     follow_consumer(17, 10).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn a_consumer_misses_nothing_on_18() {
-    follow_consumer(18, 3).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn a_consumer_misses_nothing_on_19() {
-    follow_consumer(19, 3).await;
-}
-
 /// The consumer receives every row in spite of switchovers to and fro, a new copy, the death of a primary, and a rewind.
 async fn follow_consumer(major: u32, switchovers: usize) {
     let mut cluster = Cluster::start(copying(2).postgresql(major)).await;
-    let mut leader = cluster.leader().await.expect("a leader");
+    let mut leader = ready(&cluster).await;
     create_slot(&cluster, leader).await;
     let (mut told, mut end) = (BTreeSet::new(), 0);
     // The last switchover follows the rewind.
@@ -154,7 +146,7 @@ async fn follow_consumer(major: u32, switchovers: usize) {
         let order = json!({"leader": names.0, "candidate": names.1});
         let answer = cluster.switch_over(leader, order).await;
         assert_eq!(answer.warnings, Vec::<String>::new(), "no slot is lost");
-        leader = cluster.healthy().await;
+        leader = ready(&cluster).await;
         assert_eq!(leader, standby, "{}", cluster.report());
         let mut from_new_leader = BTreeSet::new();
         read(&cluster, leader, &mut from_new_leader).await;
@@ -167,8 +159,12 @@ async fn follow_consumer(major: u32, switchovers: usize) {
         has_all(&cluster, &told, 0..end, &format!("after switchover {round}"));
     }
 
-    // The standby dies, and the primary writes rows that no other server has.
+    // The standby dies, and the primary writes rows that no other server has. Only without synchronous mode does the
+    // standby take over after that.
     let (old, standby) = (leader, 1 - leader);
+    let answer = cluster.send(old, "PATCH", "/config", json!({"synchronous_mode": false})).await;
+    assert_eq!(answer.expect("an answer").status, 200);
+    shows(&cluster, old, "SHOW synchronous_standby_names", "").await;
     until_ready(&cluster, old, standby, &mut told).await;
     cluster.kill_node(standby);
     list_is(&cluster, old, "").await;
@@ -209,7 +205,7 @@ async fn a_subscription_follows_the_primary() {
     subscribing.dcs["postgresql"]["parameters"]["wal_retrieve_retry_interval"] = "200ms".into();
     let (mut cluster, subscriber) =
         tokio::join!(Cluster::start(copying(2)), Cluster::start(subscribing));
-    let first = cluster.healthy().await;
+    let first = ready(&cluster).await;
     let second = 1 - first;
     // A row that came twice would stop the subscription.
     run(&cluster, first, "CREATE TABLE told (n int PRIMARY KEY)").await;
@@ -239,7 +235,7 @@ async fn a_subscription_follows_the_primary() {
     let order = json!({"leader": cluster.nodes[first].name});
     let answer = cluster.send(first, "POST", "/switchover", order).await.expect("an answer");
     assert_eq!((answer.status, &answer.warnings), (200, &Vec::new()), "{}", cluster.report());
-    assert_eq!(cluster.healthy().await, second, "{}", cluster.report());
+    assert_eq!(ready(&cluster).await, second, "{}", cluster.report());
     insert(&cluster, second, 140..210).await;
     has(210).await;
 
@@ -254,53 +250,55 @@ async fn a_subscription_follows_the_primary() {
 async fn until_synchronized(cluster: &Cluster, leader: usize, standby: usize) {
     let is_ready = || async {
         sql::query(cluster.nodes[leader].pg(), "SELECT pg_log_standby_snapshot()").await?;
-        let ready = sql::value(cluster.nodes[standby].pg(), IS_READY).await?;
-        if ready == "t" { Ok(()) } else { Err(ready) }
+        let answer = sql::value(cluster.nodes[standby].pg(), IS_READY).await?;
+        if answer == "t" { Ok(()) } else { Err(answer) }
     };
     cluster.wait("a copy of the slot", is_ready).await;
 }
 
-/// A dead standby holds up no consumer. An operator's own list stays as it is, without the leader's own slot.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn consumers_wait_only_for_members_that_stream() {
-    let mut cluster = Cluster::start(copying(3)).await;
-    let leader = cluster.leader().await.expect("a leader");
-    create_slot(&cluster, leader).await;
+async fn a_declared_failover_slot_serves_its_consumer() {
+    let mut options = copying(3);
+    let declared = json!({"database": "postgres", "plugin": "test_decoding", "failover": true});
+    options.dcs["slots"] = json!({"cdc": declared});
+    let mut cluster = Cluster::start(options).await;
+    a_declared_slot_is_synchronized(&cluster).await;
+    consumers_wait_only_for_members_that_stream(&mut cluster).await;
+}
+
+/// A dead standby holds up no consumer. An operator's own list stays as it is, without the leader's own slot.
+async fn consumers_wait_only_for_members_that_stream(cluster: &mut Cluster) {
+    let leader = ready(cluster).await;
     let standbys: Vec<usize> = (0..3).filter(|i| *i != leader).collect();
     let names: Vec<&str> = standbys.iter().map(|i| cluster.nodes[*i].name.as_str()).collect();
     let both = names.join(",");
-    list_is(&cluster, leader, &both).await;
+    list_is(cluster, leader, &both).await;
 
     cluster.kill_node(standbys[0]);
-    insert(&cluster, leader, 0..10).await;
+    insert(cluster, leader, 100..110).await;
     let mut told = BTreeSet::new();
-    read(&cluster, leader, &mut told).await;
-    has_all(&cluster, &told, 0..10, "with a dead standby");
-    list_is(&cluster, leader, &cluster.nodes[standbys[1]].name).await;
+    read(cluster, leader, &mut told).await;
+    has_all(cluster, &told, 100..110, "with a dead standby");
+    list_is(cluster, leader, &cluster.nodes[standbys[1]].name).await;
     cluster.start_agent(standbys[0]);
-    list_is(&cluster, leader, &both).await;
+    list_is(cluster, leader, &both).await;
 
     let parameters = json!({"synchronized_standby_slots": "node1, node2, node3"});
     let change = json!({"postgresql": {"parameters": parameters}});
     let answer = cluster.send(leader, "PATCH", "/config", change).await.expect("an answer");
     assert_eq!(answer.status, 200, "{}", answer.body);
     for (i, expected) in [(0, "node2,node3"), (1, "node1,node3"), (2, "node1,node2")] {
-        list_is(&cluster, i, expected).await;
+        list_is(cluster, i, expected).await;
     }
-    insert(&cluster, leader, 10..20).await;
-    read(&cluster, leader, &mut told).await;
-    has_all(&cluster, &told, 0..20, "with an operator's list");
+    insert(cluster, leader, 110..120).await;
+    read(cluster, leader, &mut told).await;
+    has_all(cluster, &told, 100..120, "with an operator's list");
 }
 
 /// PostgreSQL brings a slot that is declared with `failover` to the standby, which does not restart for it. The consumer continues there.
-#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn a_declared_slot_is_synchronized() {
-    let mut options = copying(2);
-    let declared = json!({"database": "postgres", "plugin": "test_decoding", "failover": true});
-    options.dcs["slots"] = json!({"cdc": declared});
-    let cluster = Cluster::start(options).await;
-    let leader = cluster.healthy().await;
-    let standby = 1 - leader;
+async fn a_declared_slot_is_synchronized(cluster: &Cluster) {
+    let leader = ready(cluster).await;
+    let standby = (leader + 1) % 3;
     let failover = "SELECT count(*) FROM pg_replication_slots WHERE slot_name = 'cdc' AND failover";
     cluster
         .wait("the slot is created with failover", || async {
@@ -310,17 +308,18 @@ async fn a_declared_slot_is_synchronized() {
             }
         })
         .await;
-    run(&cluster, leader, "CREATE TABLE told (n int)").await;
-    insert(&cluster, leader, 0..50).await;
+    run(cluster, leader, "CREATE TABLE told (n int)").await;
+    insert(cluster, leader, 0..50).await;
     let mut told = BTreeSet::new();
-    until_ready(&cluster, leader, standby, &mut told).await;
-    insert(&cluster, leader, 50..100).await;
+    until_ready(cluster, leader, standby, &mut told).await;
+    doctor_names_ready_failover_slots(cluster, standby).await;
+    insert(cluster, leader, 50..100).await;
     let names = (&cluster.nodes[leader].name, &cluster.nodes[standby].name);
     let order = json!({"leader": names.0, "candidate": names.1});
     cluster.switch_over(leader, order).await;
     assert_eq!(cluster.healthy().await, standby, "{}", cluster.report());
-    read(&cluster, standby, &mut told).await;
-    has_all(&cluster, &told, 0..100, "after the switchover");
+    read(cluster, standby, &mut told).await;
+    has_all(cluster, &told, 0..100, "after the switchover");
     for node in &cluster.nodes {
         let log = std::fs::read_to_string(node.log()).expect("the agent's log");
         assert!(
@@ -332,6 +331,22 @@ async fn a_declared_slot_is_synchronized() {
     }
 }
 
+/// The record of each member tells it after its next cycle.
+async fn doctor_names_ready_failover_slots(cluster: &Cluster, standby: usize) {
+    let is_expected = |finding: &Value| {
+        finding["where"] == cluster.nodes[standby].name.as_str()
+            && finding["severity"] == "ok"
+            && finding["what"] == "failover slots that are ready: cdc"
+    };
+    let is_named = || async {
+        let (_, said) = cluster.run_ctl(standby, "--json doctor").await;
+        let told: Value = serde_json::from_str(&said).map_err(|why| format!("{why}: {said}"))?;
+        let mut findings = told["findings"].as_array().into_iter().flatten();
+        if findings.any(is_expected) { Ok(()) } else { Err(said) }
+    };
+    cluster.wait("a finding about the slot", is_named).await;
+}
+
 /// The leader itself has no `sync_replication_slots`, and does not overlook the slot.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_slot_that_is_not_copied_is_named() {
@@ -340,7 +355,7 @@ async fn a_slot_that_is_not_copied_is_named() {
     // Otherwise the agents copy the slot.
     options.dcs["unknown_slots_ttl"] = 600.into();
     let cluster = Cluster::start(options).await;
-    let old = cluster.healthy().await;
+    let old = ready(&cluster).await;
     create_slot(&cluster, old).await;
     list_is(&cluster, old, &cluster.nodes[1 - old].name).await;
     let order = json!({"leader": cluster.nodes[old].name});
@@ -351,4 +366,18 @@ async fn a_slot_that_is_not_copied_is_named() {
     crate::blackbox::problems::reports(&cluster, old, "slot", "lacks them: cdc").await;
     run(&cluster, old, "SELECT pg_drop_replication_slot('cdc')").await;
     cluster.logged(old, "problem (slot) has ended").await;
+}
+
+mod long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+    async fn a_consumer_misses_nothing_on_18() {
+        follow_consumer(18, 3).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+    async fn a_consumer_misses_nothing_on_19() {
+        follow_consumer(19, 3).await;
+    }
 }

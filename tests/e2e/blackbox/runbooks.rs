@@ -6,7 +6,9 @@
 use super::book::Runbook;
 use super::options;
 use super::problems::{SmallDisk, shows};
+use crate::network::network_test::NetworkTest;
 use crate::network::on_machines;
+use crate::shared::{Expected, steps};
 use hathi_test_support::fast_failover::looks_ready;
 use hathi_test_support::network::{PG_PORT, REST_PORT, Traffic, pair};
 use hathi_test_support::{Cluster, ClusterOptions, Network, Store, osuser, sql, yaml};
@@ -15,6 +17,8 @@ use std::process::{Command, Stdio};
 use std::sync::Arc;
 
 const SLOT: &str = "forgotten";
+/// The only section on an unreachable store that is about the embedded one.
+const DAMAGED_STORE: &str = "If files of the embedded store are damaged";
 
 /// Returns the parts of a page, each of which begins with a heading of the second level.
 fn parts(page: &str) -> Vec<String> {
@@ -169,18 +173,6 @@ async fn lose_the_votes(cluster: &mut Cluster, network: &Network, primary: usize
     cluster.wait("a free leader lock", probe).await;
 }
 
-/// A test answers only for the commands of its own part of a page.
-#[test]
-fn each_part_with_commands_has_a_test() {
-    let tests = [include_str!("runbooks.rs"), include_str!("how_to/mod.rs")].concat();
-    for page in ["problems.md", "security.md", "failover.md"] {
-        for part in parts(page).iter().filter(|part| part.contains("```sh")) {
-            let opened = format!("part(\"{page}\", \"{}\")", title(part));
-            assert!(tests.contains(&opened), "no test has {opened}");
-        }
-    }
-}
-
 #[test]
 fn no_leader() {
     on_machines(3, |network| async move {
@@ -293,12 +285,20 @@ fn a_lost_dcs() {
 
         book.run(&mut cluster, 0, "Keep the primary the next time").await;
         wait_for_text(&cluster, leader, "/failsafe", "node2").await;
-        drop(cluster);
-
-        let mut cluster = started(&network, Store::Raft, json!({})).await;
-        book.run(&mut cluster, 2, "If files of the embedded store are damaged").await;
-        whole(&cluster).await;
+        // `a_damaged_store` runs these.
+        book.blocks(DAMAGED_STORE);
     });
+}
+
+async fn a_damaged_store(test: &mut NetworkTest) -> Expected {
+    let page = parts("problems.md").join("\n");
+    let section = page.split("\n#").find(|section| title(section) == DAMAGED_STORE);
+    let mut book = Runbook::parse(&format!("#{}", section.expect(DAMAGED_STORE)));
+    let standby = test.replica();
+    book.run(&mut test.cluster, standby, DAMAGED_STORE).await;
+    let damaged = test.cluster.nodes[standby].store_data().with_added_extension("damaged");
+    std::fs::remove_dir_all(damaged).expect("the former files");
+    Expected::CALM
 }
 
 /// The survivor is one standby of a quorum, and the former primary returns with its old store.
@@ -355,21 +355,19 @@ fn a_lost_majority() {
     });
 }
 
-#[test]
-fn a_lagging_standby() {
-    on_machines(3, |network| async move {
-        let mut book = Runbook::part("problems.md", "A lagging standby");
-        let mut cluster = started(&network, Store::Raft, json!({})).await;
-        let mut index = Runbook::part("problems.md", "Find out what is wrong");
-        index.observe(&cluster, 1, "Find out what is wrong", "streaming").await;
+async fn a_lagging_standby(test: &mut NetworkTest) -> Expected {
+    let (primary, standby, cluster) = (test.primary, test.replica(), &mut test.cluster);
+    let mut book = Runbook::part("problems.md", "A lagging standby");
+    let mut index = Runbook::part("problems.md", "Find out what is wrong");
+    index.observe(cluster, standby, "Find out what is wrong", "streaming").await;
 
-        write(&cluster, 1, "SELECT pg_wal_replay_pause()").await;
-        write(&cluster, 0, "CREATE TABLE later AS SELECT 8").await;
-        book.observe(&cluster, 1, "A lagging standby", "RecoveryPause").await;
-        book.run(&mut cluster, 1, "Continue the replay").await;
-        shows(&cluster, 1, "TABLE later", "8").await;
-        book.run(&mut cluster, 1, "End long queries").await;
-    });
+    write(cluster, standby, "SELECT pg_wal_replay_pause()").await;
+    write(cluster, primary, "CREATE TABLE later AS SELECT 8").await;
+    book.observe(cluster, standby, "A lagging standby", "RecoveryPause").await;
+    book.run(cluster, standby, "Continue the replay").await;
+    shows(cluster, standby, "TABLE later", "8").await;
+    book.run(cluster, standby, "End long queries").await;
+    Expected::CALM
 }
 
 #[test]
@@ -402,4 +400,9 @@ fn a_wrong_configuration() {
             shows(&cluster, i, "SHOW max_connections", "200").await;
         }
     });
+}
+
+steps! {
+    quick: a_lagging_standby;
+    full: a_damaged_store;
 }

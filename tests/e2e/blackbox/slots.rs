@@ -1,8 +1,11 @@
 //! Permanent slots on real servers: the next leader has the slots of backups and of readers of changes, with
 //! everything that they have not confirmed.
 
+use super::options;
 use super::problems::reports;
-use super::{TTL, options};
+use crate::network::network_test::NetworkTest;
+use crate::shared::{Expected, steps};
+use hathi_test_support::fast_failover::looks_ready;
 use hathi_test_support::process::{Process, signal_pid};
 use hathi_test_support::{Cluster, Store, sql, wait, yaml};
 use rustix::process::Signal;
@@ -22,6 +25,11 @@ async fn has(cluster: &Cluster, i: usize, expected: &str) {
             if found == expected { Ok(()) } else { Err(format!("{found:?}")) }
         })
         .await;
+}
+
+/// Waits until the standbys may take over, and returns the leader.
+pub(super) async fn ready(cluster: &Cluster) -> usize {
+    cluster.wait("standbys that may take over", || looks_ready(cluster)).await
 }
 
 async fn run(cluster: &Cluster, i: usize, statement: &str) {
@@ -77,10 +85,9 @@ async fn in_step(cluster: &Cluster, leader: usize, standbys: &[usize]) {
     }
 }
 
-/// A reader of changes gets every row in spite of a switchover and the death of a primary: its slot is copied
-/// to the standbys and moves on there.
+/// Before PostgreSQL 17 the agents alone bring a logical slot to the standbys.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn a_reader_of_changes_misses_nothing() {
+async fn declared_slots_follow_the_leader() {
     let mut options = options(Store::Etcd { members: 1 });
     options.dcs = json!({
         "postgresql": {"parameters": {"wal_level": "logical"}},
@@ -90,16 +97,42 @@ async fn a_reader_of_changes_misses_nothing() {
         },
     });
     let mut cluster = Cluster::start(options).await;
-    let both = "backup physical, cdc logical";
-    let mut leader = cluster.leader().await.expect("a leader");
-    for i in 0..3 {
-        has(&cluster, i, both).await;
-        let feedback = sql::value(cluster.nodes[i].pg(), "SHOW hot_standby_feedback").await;
+    a_slot_older_than_the_standbys_is_whole(&cluster).await;
+    a_reader_of_changes_misses_nothing(&mut cluster).await;
+    a_consumer_that_is_ahead_is_reported(&mut cluster).await;
+}
+
+/// Waits until each member has both declared slots and may take over. Returns the leader.
+async fn ready_with_slots(cluster: &Cluster) -> usize {
+    for i in 0..cluster.nodes.len() {
+        has(cluster, i, "backup physical, cdc logical").await;
+    }
+    ready(cluster).await
+}
+
+/// A slot that is older than the standbys, and from which nothing was read, is whole on the next leader.
+async fn a_slot_older_than_the_standbys_is_whole(cluster: &Cluster) {
+    let old = ready_with_slots(cluster).await;
+    run(cluster, old, "CREATE TABLE told (n int PRIMARY KEY)").await;
+    run(cluster, old, "INSERT INTO told SELECT generate_series(0, 99)").await;
+    let order = json!({"leader": cluster.nodes[old].name});
+    cluster.switch_over(old, order).await;
+    let leader = cluster.another_leader(old).await;
+    let mut rows = BTreeSet::new();
+    read(cluster, leader, &mut rows).await;
+    assert_eq!(rows, (0..100).collect(), "{}", cluster.report());
+}
+
+/// A reader of changes gets every row in spite of a switchover and the death of a primary: its slot is copied
+/// to the standbys and moves on there.
+async fn a_reader_of_changes_misses_nothing(cluster: &mut Cluster) {
+    let mut leader = ready_with_slots(cluster).await;
+    for node in &cluster.nodes {
+        let feedback = sql::value(node.pg(), "SHOW hot_standby_feedback").await;
         assert_eq!(feedback.as_deref(), Ok("on"));
     }
-    cluster.healthy().await;
-    run(&cluster, leader, "CREATE TABLE told (n int PRIMARY KEY)").await;
-    let (mut rows, mut written) = (BTreeSet::new(), 0..0);
+    // The table has the rows before these.
+    let (mut rows, mut written) = (BTreeSet::new(), 100..100);
     for round in 0..3 {
         let standbys: Vec<usize> = (0..3).filter(|i| *i != leader).collect();
         // Half of it is read before the change of the leader, the other half from the next leader.
@@ -110,16 +143,16 @@ async fn a_reader_of_changes_misses_nothing() {
                 written.start,
                 written.end - 1
             );
-            run(&cluster, leader, &insert).await;
+            run(cluster, leader, &insert).await;
             if half == 0 {
-                read(&cluster, leader, &mut rows).await;
+                read(cluster, leader, &mut rows).await;
                 run(
-                    &cluster,
+                    cluster,
                     leader,
                     "SELECT pg_replication_slot_advance('backup', pg_current_wal_flush_lsn())",
                 )
                 .await;
-                in_step(&cluster, leader, &standbys).await;
+                in_step(cluster, leader, &standbys).await;
             }
         }
         let end = sql::value(cluster.nodes[leader].pg(), "SELECT pg_current_wal_flush_lsn()").await;
@@ -153,8 +186,8 @@ async fn a_reader_of_changes_misses_nothing() {
                 }
             })
             .await;
-        read(&cluster, leader, &mut rows).await;
-        let missing: Vec<u32> = (0..written.end).filter(|n| !rows.contains(n)).collect();
+        read(cluster, leader, &mut rows).await;
+        let missing: Vec<u32> = (100..written.end).filter(|n| !rows.contains(n)).collect();
         assert!(
             missing.is_empty(),
             "round {round}: {missing:?} were never told\n{}",
@@ -163,36 +196,8 @@ async fn a_reader_of_changes_misses_nothing() {
         if round > 0 {
             cluster.start_agent(old);
         }
-        assert_eq!(cluster.healthy().await, leader);
-        for i in 0..3 {
-            has(&cluster, i, both).await;
-        }
-        cluster.healthy().await;
+        assert_eq!(ready_with_slots(cluster).await, leader);
     }
-}
-
-/// A slot that is older than the standbys, and from which nothing was read, is whole on the next leader.
-#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn a_slot_older_than_the_standbys_is_whole() {
-    let mut options = options(Store::Raft);
-    options.dcs = json!({
-        "postgresql": {"parameters": {"wal_level": "logical"}},
-        "slots": {"cdc": {"database": "postgres", "plugin": "test_decoding"}},
-    });
-    let cluster = Cluster::start(options).await;
-    let old = cluster.leader().await.expect("a leader");
-    for i in 0..3 {
-        has(&cluster, i, "cdc logical").await;
-    }
-    cluster.healthy().await;
-    run(&cluster, old, "CREATE TABLE told (n int PRIMARY KEY)").await;
-    run(&cluster, old, "INSERT INTO told SELECT generate_series(0, 99)").await;
-    let order = json!({"leader": cluster.nodes[old].name});
-    cluster.switch_over(old, order).await;
-    let leader = cluster.another_leader(old).await;
-    let mut rows = BTreeSet::new();
-    read(&cluster, leader, &mut rows).await;
-    assert_eq!(rows, (0..100).collect(), "{}", cluster.report());
 }
 
 /// Waits until the query has a row on this node, and returns its value.
@@ -208,7 +213,7 @@ async fn the_consumer_of_a_copied_slot_waits_for_the_standby() {
     let parameters = json!({"wal_level": "logical", "max_prepared_transactions": 2});
     options.dcs = json!({"postgresql": {"parameters": parameters}});
     let cluster = Cluster::start(options).await;
-    let old = cluster.healthy().await;
+    let old = ready(&cluster).await;
     let new = 1 - old;
     run(&cluster, old, "CREATE TABLE told (n int)").await;
     run(&cluster, old, "BEGIN; INSERT INTO told VALUES (0); PREPARE TRANSACTION 'forgotten'").await;
@@ -220,16 +225,16 @@ async fn the_consumer_of_a_copied_slot_waits_for_the_standby() {
     run(&cluster, old, "ROLLBACK PREPARED 'forgotten'").await;
     value(&cluster, new, "SELECT 1 FROM pg_replication_slots WHERE slot_name = 'cdc' AND failover")
         .await;
-    cluster.healthy().await;
+    ready(&cluster).await;
 
     let order = json!({"leader": cluster.nodes[old].name});
     cluster.switch_over(old, order).await;
-    assert_eq!(cluster.healthy().await, new);
+    assert_eq!(ready(&cluster).await, new);
     let listed = "SELECT active_pid FROM pg_replication_slots \
                   WHERE active AND slot_name = current_setting('synchronized_standby_slots')";
     let sender = value(&cluster, new, listed).await.parse().expect("a process");
     signal_pid(sender, Signal::STOP);
-    run(&cluster, new, "INSERT INTO told VALUES (1)").await;
+    run(&cluster, new, "SET synchronous_commit = local; INSERT INTO told VALUES (1)").await;
     let peek = "SET statement_timeout = '1s'; SELECT 1 FROM pg_logical_slot_peek_changes('cdc', NULL, NULL)";
     let early = sql::query(cluster.nodes[new].pg(), peek).await;
     signal_pid(sender, Signal::CONT);
@@ -250,64 +255,62 @@ async fn the_consumer_of_a_copied_slot_waits_for_the_standby() {
 }
 
 /// The consumer creates its slot as `CREATE SUBSCRIPTION` does by default, and streams from it without a break.
-#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn the_consumer_of_its_own_slot_waits_for_the_standby() {
-    let mut options = options(Store::Etcd { members: 1 }).postgresql(17);
-    options.nodes = 2;
-    options.dcs = json!({"postgresql": {"parameters": {"wal_level": "logical"}}});
-    let cluster = Cluster::start(options).await;
-    let leader = cluster.healthy().await;
-    run(&cluster, leader, "CREATE TABLE told (n int)").await;
+async fn the_consumer_of_its_own_slot_waits_for_the_standby(test: &mut NetworkTest) -> Expected {
+    let (cluster, leader) = (&test.cluster, test.primary);
+    run(cluster, leader, "CREATE TABLE told (n int)").await;
     let (user, password, place) =
         (sql::SUPERUSER, sql::SUPERUSER_PASSWORD, cluster.nodes[leader].pg());
     let log = cluster.dir().join("consumer.log");
     let mut consumer = std::process::Command::new(format!("{}/pg_recvlogical", yaml::bin_dir()));
     consumer.args(["--create-slot", "--start", "--slot=cdc", "--file=-"]);
-    consumer.arg(format!("--dbname=postgres://{user}:{password}@{place}/postgres"));
-    let _consumer = Process::start(consumer, &log);
+    // With the home directory of another user, libpq could not look for a certificate.
+    consumer.arg(format!("--dbname=postgres://{user}:{password}@{place}/postgres")).env_clear();
+    let mut consumer = Process::start(consumer, &log);
     let has_read = |text| std::fs::read_to_string(&log).expect("its log").contains(text);
 
     let converted = "SELECT 1 FROM pg_replication_slots WHERE slot_name = 'cdc' AND failover";
-    value(&cluster, 1 - leader, converted).await;
-    value(&cluster, leader, &format!("{converted} AND active")).await;
+    for standby in [test.replica(), test.other_replica()] {
+        value(cluster, standby, converted).await;
+    }
+    test.ready().await;
+    value(cluster, leader, &format!("{converted} AND active")).await;
     let listed = "SELECT pid FROM pg_replication_slots JOIN pg_stat_replication ON pid = active_pid \
-                  WHERE state = 'streaming' AND slot_name = current_setting('synchronized_standby_slots')";
-    let sender = value(&cluster, leader, listed).await.parse().expect("a process");
+                  WHERE state = 'streaming' AND slot_name = ANY (string_to_array(current_setting('synchronized_standby_slots'), ','))";
+    let sender = value(cluster, leader, listed).await.parse().expect("a process");
+    // The other standby confirms the commit.
     signal_pid(sender, Signal::STOP);
-    run(&cluster, leader, "INSERT INTO told VALUES (4711)").await;
-    let waits = "SELECT 1 FROM pg_stat_activity WHERE wait_event = 'WaitForStandbyConfirmation'";
-    value(&cluster, leader, waits).await;
-    let is_ahead = has_read(":4711");
+    run(cluster, leader, "INSERT INTO told VALUES (4711)").await;
+    let waits = "SELECT 1 FROM pg_stat_activity JOIN pg_replication_slots ON pid = active_pid \
+                 WHERE slot_name = 'cdc' AND wait_event = 'WaitForStandbyConfirmation'";
+    value(cluster, leader, waits).await;
+    let is_ahead = has_read("n[integer]:4711");
     signal_pid(sender, Signal::CONT);
     assert!(!is_ahead);
-    let read = || async { has_read(":4711").then_some(()).ok_or_else(|| "no row".to_owned()) };
+    let read =
+        || async { has_read("n[integer]:4711").then_some(()).ok_or_else(|| "no row".to_owned()) };
     cluster.wait("the consumer has the row", read).await;
+
+    consumer.kill();
+    let drop_slot = "SELECT pg_drop_replication_slot('cdc')";
+    cluster.wait("the end of the slot", || sql::query(place, drop_slot)).await;
+    Expected::CALM
 }
 
 /// A consumer asks the new primary for a position in WAL that it has never had.
-#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn a_consumer_that_is_ahead_is_reported() {
-    let mut options = options(Store::Etcd { members: 1 });
-    options.nodes = 2;
-    options.dcs = json!({
-        "postgresql": {"parameters": {"wal_level": "logical"}},
-        "slots": {"cdc": {"database": "postgres", "plugin": "test_decoding"}},
-    });
-    let mut cluster = Cluster::start(options).await;
-    let old = cluster.healthy().await;
-    has(&cluster, 1 - old, "cdc logical").await;
-    cluster.healthy().await;
+async fn a_consumer_that_is_ahead_is_reported(cluster: &mut Cluster) {
+    let old = ready_with_slots(cluster).await;
     cluster.kill_node(old);
     let new = cluster.another_leader(old).await;
     let after_switch = "SELECT pg_last_wal_replay_lsn() + 8 WHERE NOT pg_is_in_recovery()";
-    let position = value(&cluster, new, after_switch).await;
+    let position = value(cluster, new, after_switch).await;
     let (user, password, place) =
         (sql::SUPERUSER, sql::SUPERUSER_PASSWORD, cluster.nodes[new].pg());
     let mut consumer = std::process::Command::new(format!("{}/pg_recvlogical", yaml::bin_dir()));
     consumer.args(["--start", "--slot=cdc", "--file=-", "--startpos", &position]);
-    consumer.arg(format!("--dbname=postgres://{user}:{password}@{place}/postgres"));
+    // With the home directory of another user, libpq could not look for a certificate.
+    consumer.arg(format!("--dbname=postgres://{user}:{password}@{place}/postgres")).env_clear();
     let _consumer = Process::start(consumer, &cluster.dir().join("consumer.log"));
-    reports(&cluster, new, "slot_lost", "slots cdc are lost").await;
+    reports(cluster, new, "slot_lost", "slots cdc are lost").await;
     cluster.logged(new, &format!("the consumer of the slot cdc has reached {position}")).await;
     let (code, said) = cluster.run_ctl(new, "accept-loss --slot cdc").await;
     assert_eq!(code, 0, "{said}\n{}", cluster.report());
@@ -315,30 +318,31 @@ async fn a_consumer_that_is_ahead_is_reported() {
 }
 
 /// No standby copies a slot in a pause, so a switchover would lose it. Then the slot is dropped by hand.
-#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn a_declared_slot_is_not_lost_in_silence() {
-    let mut options = options(Store::Etcd { members: 1 });
-    options.nodes = 2;
-    options.dcs = json!({"postgresql": {"parameters": {"wal_level": "logical"}}});
-    let cluster = Cluster::start(options).await;
-    let leader = cluster.healthy().await;
+async fn a_declared_slot_is_not_lost_in_silence(test: &mut NetworkTest) -> Expected {
+    let (cluster, leader) = (&test.cluster, test.primary);
     let (code, said) = cluster.run_ctl(leader, "accept-loss --slot cdc").await;
     assert!(code == 1 && said.contains("cdc is no logical slot"), "{code}: {said}");
     let slots = json!({"cdc": {"database": "postgres", "plugin": "test_decoding"}});
     let change = json!({"pause": true, "slots": slots});
     let patched = cluster.send(leader, "PATCH", "/config", change).await.expect("an answer");
     assert_eq!(patched.status, 200);
-    let created = "SELECT 1 FROM pg_replication_slots WHERE confirmed_flush_lsn IS NOT NULL";
+    let created = "SELECT 1 FROM pg_replication_slots WHERE slot_name = 'cdc' AND confirmed_flush_lsn IS NOT NULL";
     cluster.wait("the slot", || sql::value(cluster.nodes[leader].pg(), created)).await;
 
-    let candidate = &cluster.nodes[1 - leader].name;
+    let candidate = &cluster.nodes[test.replica()].name;
     let words = format!("switchover --force --candidate {candidate}");
     let (_, said) = cluster.run_ctl(leader, &words).await;
     assert!(said.contains("lacks the logical slots cdc"), "{said}\n{}", cluster.report());
     assert_eq!(cluster.leader().await.expect("a leader"), leader);
 
-    run(&cluster, leader, "SELECT pg_drop_replication_slot('cdc')").await;
-    accept_loss(&cluster, leader).await;
+    run(cluster, leader, "SELECT pg_drop_replication_slot('cdc')").await;
+    accept_loss(cluster, leader).await;
+    let undo = json!({"pause": null, "slots": {"cdc": null}});
+    assert_eq!(
+        cluster.send(leader, "PATCH", "/config", undo).await.expect("an answer").status,
+        200
+    );
+    Expected::CALM
 }
 
 /// With `unknown_slots_ttl: 0`, undeclared slots are dropped when the server starts again, ignored slots stay, declared slots are created
@@ -356,7 +360,6 @@ async fn unknown_slots_are_dropped_and_ignored_ones_stay() {
         "slots": {"elsewhere": {"type": "physical", "cluster_type": "standby"}},
         "ignore_slots": [{"name": "mine"}, {"type": "logical", "plugin": "test_decoding"}],
     });
-    options.nodes = 3;
     let cluster = Cluster::start(options).await;
     let leader = cluster.leader().await.expect("a leader");
     has(&cluster, leader, "").await;
@@ -415,10 +418,10 @@ async fn lost_slots_come_back(cluster: &Cluster, leader: usize) {
         log.matches("to have the logical slots of the leader").count()
     };
     let before: Vec<usize> = standbys.iter().map(|i| copies(*i)).collect();
-    for n in 0..4 {
-        run(cluster, leader, &format!("CREATE TABLE wal_{n} ()")).await;
-        run(cluster, leader, "SELECT pg_switch_wal()").await;
-    }
+    // Each file has one megabyte.
+    let files =
+        (0..48).map(|n| format!("BEGIN; CREATE TABLE wal_{n} (); COMMIT; SELECT pg_switch_wal();"));
+    run(cluster, leader, &files.collect::<String>()).await;
     let end = sql::value(cluster.nodes[leader].pg(), "SELECT pg_current_wal_flush_lsn()").await;
     let end = end.expect("it leads");
     run(cluster, leader, "CHECKPOINT").await;
@@ -494,7 +497,7 @@ async fn an_absent_member_holds_up_no_vacuum() {
     // The member's record expires, and the slot keeps the rows for another minute.
     let released = format!("{rows} AND xmin IS NULL");
     let released = || sql::value(cluster.nodes[leader].pg(), &released);
-    let limit = TTL + Duration::from_secs(60) + wait::PATIENCE;
+    let limit = Duration::from_secs(u64::from(yaml::INIT_TTL) + 60) + wait::PATIENCE;
     let released = wait::until_within("the slot releases the rows", limit, released).await;
     released.unwrap_or_else(|why| panic!("{why}\n{}", cluster.report()));
     run(&cluster, leader, "CHECKPOINT").await;
@@ -514,7 +517,8 @@ async fn slots_come_back_after_other_invalidations_on_18() {
     let mut options = options(Store::Etcd { members: 1 }).postgresql(18);
     options.nodes = 2;
     options.dcs = json!({
-        "ttl": 600,
+        // Neither the end of its lease nor the standby may replace the leader whose agent stands still.
+        "ttl": 600, "fast_failover": "off",
         "postgresql": {"parameters": {"wal_level": "logical"}},
         "slots": {"backup": {"type": "physical"}, "cdc": {"database": "postgres", "plugin": "test_decoding"}},
     });
@@ -590,4 +594,9 @@ async fn the_slots_of_a_database_share_a_session() {
         sessions.extend(line.split(' ').find(|it| it.starts_with("session=")).map(str::to_owned));
     }
     assert_eq!(sessions.len(), 2, "{}", cluster.report());
+}
+
+steps! {
+    quick: a_declared_slot_is_not_lost_in_silence;
+    full: the_consumer_of_its_own_slot_waits_for_the_standby;
 }

@@ -3,11 +3,11 @@
 use super::options;
 use hathi_test_support::{Agent, Cluster, ClusterOptions, Store, sql, wait};
 use serde_json::{Value, json};
+use std::io::Write;
 use std::time::Duration;
 
 /// The first cluster, with a table of one row.
-async fn primary_cluster() -> Cluster {
-    let mut one = options(Store::Raft);
+async fn primary_cluster(mut one: ClusterOptions) -> Cluster {
     one.nodes = 1;
     one.dcs = json!({"slots": {"standby_site": {"type": "physical"}}});
     let primary = Cluster::start(one).await;
@@ -21,14 +21,32 @@ fn section(primary: &Cluster) -> Value {
            "create_replica_methods": ["basebackup"]})
 }
 
-/// A cluster that follows `primary` from its beginning.
-async fn standby_cluster(primary: &Cluster, mut options: ClusterOptions) -> Cluster {
-    options.dcs = json!({"standby_cluster": section(primary)});
+/// Starts a cluster that can log in to `first`, and to all clusters that were started so before. `hathi init` gives each
+/// one its own passwords and authority, so this one takes the passwords of `first`, and trusts all authorities.
+async fn start_beside(first: &Cluster, options: ClusterOptions) -> Cluster {
     let mut cluster = Cluster::prepare(options).await;
+    let trusted = first.dir().join("authorities.crt");
+    let mut file =
+        std::fs::File::options().create(true).append(true).open(&trusted).expect("a file");
+    for site in [first, &cluster] {
+        let authority = site.nodes[0].authority().expect("a file from `hathi init`");
+        file.write_all(&std::fs::read(authority).expect("a certificate")).expect("our file");
+    }
+    let mut logins = first.nodes[0].file()["postgresql"]["authentication"].take();
+    for login in logins.as_object_mut().expect("the logins").values_mut() {
+        login["sslrootcert"] = json!(trusted);
+    }
     for i in 0..cluster.nodes.len() {
+        cluster.change_file(i, |file| file["postgresql"]["authentication"] = logins.clone());
         cluster.start_agent(i);
     }
     cluster
+}
+
+/// A cluster that follows `primary` from its beginning.
+async fn standby_cluster(primary: &Cluster, options: ClusterOptions) -> Cluster {
+    let dcs = json!({"standby_cluster": section(primary)});
+    start_beside(primary, ClusterOptions { dcs, ..options }).await
 }
 
 async fn run(cluster: &Cluster, i: usize, text: &str) {
@@ -94,11 +112,7 @@ async fn no_node_is_writable(cluster: &Cluster) {
 /// Starts a node without data, and with a `bootstrap.dcs` that describes an ordinary cluster.
 fn start_as_a_new_member(cluster: &mut Cluster, i: usize) {
     std::fs::remove_dir_all(cluster.nodes[i].data()).expect("the data goes");
-    let file = cluster.nodes[i].yaml();
-    let text = std::fs::read_to_string(&file).expect("the node's file");
-    let mut whole: Value = serde_json::from_str(&text).expect("JSON");
-    whole["bootstrap"]["dcs"] = json!({"ttl": 30});
-    std::fs::write(&file, whole.to_string()).expect("the node's file");
+    cluster.change_file(i, |file| file["bootstrap"]["dcs"] = json!({"ttl": 30}));
     cluster.start_agent(i);
 }
 
@@ -106,7 +120,7 @@ fn start_as_a_new_member(cluster: &mut Cluster, i: usize) {
 /// leader. Neither half a section nor an empty one promotes a member. Without the section it accepts writes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn standby_cluster_follows_fails_over_and_is_promoted() {
-    let primary = primary_cluster().await;
+    let primary = primary_cluster(options(Store::Raft)).await;
     let mut cluster = standby_cluster(&primary, options(Store::Raft)).await;
     let first = led(&cluster, None).await;
     for i in 0..cluster.nodes.len() {
@@ -155,33 +169,27 @@ async fn standby_cluster_follows_fails_over_and_is_promoted() {
     for i in 0..cluster.nodes.len() {
         has_rows(&cluster, i, 3).await;
     }
+    primary_cluster_becomes_a_standby_cluster(&primary, &cluster).await;
 }
 
 /// PATCH /config makes a primary cluster with rows of its own follow another one. From then on it is never
 /// writable again. Before that, the same request had made it a primary cluster.
-#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn primary_cluster_becomes_a_standby_cluster() {
-    let primary = primary_cluster().await;
-    let cluster = standby_cluster(&primary, options(Store::Raft)).await;
-    let leader = led(&cluster, None).await;
-    patch(&cluster, leader, json!({"standby_cluster": null})).await;
+async fn primary_cluster_becomes_a_standby_cluster(primary: &Cluster, cluster: &Cluster) {
     let leader = cluster.healthy().await;
-    // The cluster diverges, and the rewind removes this row.
-    run(&cluster, leader, "INSERT INTO rows VALUES (99)").await;
-    run(&primary, 0, "INSERT INTO rows VALUES (2)").await;
-    run(&primary, 0, "INSERT INTO rows VALUES (3)").await;
-    patch(&cluster, leader, json!({"standby_cluster": section(&primary)})).await;
-    led(&cluster, None).await;
-    no_node_is_writable(&cluster).await;
+    // The cluster has diverged by its third row, and the rewind removes that.
+    run(primary, 0, "INSERT INTO rows VALUES (4), (5), (6)").await;
+    patch(cluster, leader, json!({"standby_cluster": section(primary)})).await;
+    led(cluster, None).await;
+    no_node_is_writable(cluster).await;
     for i in 0..cluster.nodes.len() {
-        has_rows(&cluster, i, 3).await;
+        has_rows(cluster, i, 5).await;
     }
 }
 
 /// Both sites have begun a timeline 2, so no rewind is possible.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_site_with_another_history_follows_after_new_copies() {
-    let first = primary_cluster().await;
+    let first = primary_cluster(options(Store::Raft)).await;
     let site = || standby_cluster(&first, ClusterOptions { nodes: 1, ..options(Store::Raft) });
     let (main, other) = (site().await, site().await);
     for (cluster, rows) in [(&other, "(99)"), (&main, "(2), (3)")] {
@@ -205,8 +213,8 @@ async fn a_site_with_another_history_follows_after_new_copies() {
 /// primary, and each becomes the leader when the other's node dies.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn standby_cluster_with_a_real_patroni() {
-    let primary = primary_cluster().await;
-    let mut options = options(Store::Etcd { members: 1 });
+    let primary = primary_cluster(options(Store::Raft).with_patronis_defaults()).await;
+    let mut options = options(Store::Etcd { members: 1 }).with_patronis_defaults();
     options.dcs = json!({"standby_cluster": section(&primary)});
     let mut cluster = Cluster::prepare(options).await;
     cluster.nodes[2].agent = Agent::Patroni;
@@ -229,9 +237,9 @@ async fn standby_cluster_with_a_real_patroni() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_demotion_checks_its_source() {
-    let (mut two, stranger) = (options(Store::Raft), primary_cluster().await);
+    let (mut two, stranger) = (options(Store::Raft), primary_cluster(options(Store::Raft)).await);
     two.nodes = 2;
-    let cluster = Cluster::start(two).await;
+    let cluster = start_beside(&stranger, two).await;
     let leader = cluster.healthy().await;
     let (foreign, own) = (stranger.nodes[0].pg_port, cluster.nodes[1 - leader].pg_port);
     for (host, port, why) in [

@@ -1,7 +1,10 @@
 //! `hathi ctl dcs` on running clusters. Nodes that join are in `init`, and a lost majority is in `runbooks`.
 
-use super::{cluster, options};
-use hathi_test_support::{Agent, Cluster, Etcd, EtcdVersion, Store, Writers, check, ports, sql};
+use super::options;
+use super::slots::ready;
+use hathi_test_support::{
+    Agent, Cluster, ClusterOptions, Etcd, EtcdVersion, Store, Writers, check, ports, sql,
+};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 use std::time::Instant;
@@ -79,73 +82,10 @@ async fn move_to(
     says(cluster, 0, "health", 0, "is healthy").await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn a_cluster_moves_to_etcd_and_back() {
-    let mut options = options(Store::Raft);
-    options.dcs = json!({"synchronous_mode": true});
-    let cluster = Cluster::start(options).await;
-    let etcd = Etcd::start(EtcdVersion::V35, 1).await;
-    says(&cluster, 0, "list", 0, "Sync Standby").await;
-    succeeds(&cluster, 0, "switchover --force").await;
-    let leader = cluster.healthy().await;
-    says(&cluster, 0, "health", 0, "is healthy").await;
-    let history = says(&cluster, 0, "history", 0, "| switchover").await;
-    succeeds(&cluster, 0, "edit-config --force -p work_mem=7MB").await;
-    let config = succeeds(&cluster, 0, "show-config").await;
-    let (before, writers) = (postmasters(&cluster), Writers::start(&cluster).await);
-    let began = Instant::now();
-
-    let given_up =
-        format!("dcs move --force --progress-file given-up --to etcd3://{}", etcd.hosts());
-    interrupt_at(&cluster, 0, &given_up, "The cluster is paused").await;
-    succeeds(&cluster, 0, "resume --wait").await;
-    let (code, said) = cluster.run_ctl(0, &given_up).await;
-    assert!(code == 1 && said.contains("was resumed in the old store"), "{said}");
-
-    let order = [(leader + 1) % 3, (leader + 2) % 3, leader];
-    move_to(
-        &cluster,
-        &format!("etcd3://{}", etcd.hosts()),
-        |_| json!({"etcd3": {"hosts": etcd.hosts()}}),
-        order,
-    )
-    .await;
-    assert!(succeeds(&cluster, 1, "dcs status").await.contains("etcd3"));
-    let (code, said) =
-        cluster.run_ctl(0, &format!("dcs move --force --to etcd3://{}", etcd.hosts())).await;
-    assert!(code == 1 && said.contains("runs in that store already"), "{said}");
-
-    let members: Vec<_> =
-        ports::free_ports(3).iter().map(|port| format!("127.0.0.1:{port}")).collect();
-    let raft = |i: usize| {
-        let data_dir = cluster.nodes[i].dir.join("new-raft");
-        json!({"raft": {"self_addr": members[i], "partner_addrs": members, "data_dir": data_dir, "password": "dummy"}})
-    };
-    move_to(
-        &cluster,
-        &format!("raft://:dummy@{}", members.join(",")),
-        raft,
-        [leader, order[0], order[1]],
-    )
-    .await;
-
-    assert_eq!(succeeds(&cluster, 2, "history").await, history);
-    assert_eq!(succeeds(&cluster, 2, "show-config").await, config);
-    assert_eq!(
-        (cluster.healthy().await, postmasters(&cluster)),
-        (leader, before),
-        "{}",
-        cluster.report()
-    );
-    let written = writers.stop().await;
-    check::never_interrupted(&cluster, &written, began);
-    check::verify(&cluster, &written, &[]).await;
-}
-
 /// The whole way from Patroni on etcd's v2 API to the v3 API of the same server.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_cluster_of_patroni_moves_from_etcd_v2_to_v3() {
-    let mut options = options(Store::EtcdV2 { members: 1 });
+    let mut options = options(Store::EtcdV2 { members: 1 }).with_patronis_defaults();
     options.agent = Agent::Patroni;
     let mut cluster = Cluster::start(options).await;
     let first = cluster.healthy().await;
@@ -185,8 +125,8 @@ async fn a_cluster_of_patroni_moves_from_etcd_v2_to_v3() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_node_moves_dies_and_is_removed() {
-    let mut cluster = cluster(Store::Raft).await;
-    let leader = cluster.healthy().await;
+    let mut cluster = Cluster::start(options(Store::Raft)).await;
+    let leader = ready(&cluster).await;
     let (moved, lost) = ((leader + 1) % 3, (leader + 2) % 3);
     let name = cluster.nodes[lost].name.clone();
     let writers = Writers::start(&cluster).await;
@@ -198,7 +138,7 @@ async fn a_node_moves_dies_and_is_removed() {
     assert!(
         says(&cluster, leader, "dcs status", 0, &address).await.contains("3 of 3 voters answer")
     );
-    cluster.healthy().await;
+    ready(&cluster).await;
     assert!(
         cluster.run_ctl(leader, "doctor --all").await.1.contains("raft.partner_addrs: differs")
     );
@@ -257,7 +197,7 @@ async fn a_node_moves_dies_and_is_removed() {
     assert_eq!(cluster.nodes[lost].postmaster(), None);
 
     // As its message says.
-    std::fs::remove_dir_all(cluster.nodes[lost].dir.join("raft")).unwrap();
+    std::fs::remove_dir_all(cluster.nodes[lost].store_data()).unwrap();
     cluster.start_agent(lost);
     assert_eq!(cluster.healthy().await, leader);
     says(&cluster, lost, "dcs status", 0, "3 of 3 voters").await;
@@ -275,10 +215,11 @@ async fn a_node_moves_dies_and_is_removed() {
 /// All members lose the store, and the file brings back what they cannot know.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_saved_store_is_restored() {
-    let mut cluster = cluster(Store::Raft).await;
+    let mut cluster = Cluster::start(options(Store::Raft)).await;
+    ready(&cluster).await;
     succeeds(&cluster, 0, "switchover --force").await;
     let history = says(&cluster, 0, "history", 0, "| switchover").await;
-    cluster.healthy().await;
+    ready(&cluster).await;
     succeeds(&cluster, 0, "edit-config --force -p work_mem=7MB").await;
     succeeds(&cluster, 0, "pause --wait").await;
     succeeds(&cluster, 0, "dcs save saved.json").await;
@@ -290,7 +231,7 @@ async fn a_saved_store_is_restored() {
     succeeds(&cluster, 0, "edit-config --force -p work_mem=9MB").await;
     for i in 0..3 {
         cluster.stop_agent(i).await;
-        std::fs::remove_dir_all(cluster.nodes[i].dir.join("raft")).unwrap();
+        std::fs::remove_dir_all(cluster.nodes[i].store_data()).unwrap();
     }
     (0..3).for_each(|i| cluster.start_agent(i));
     let leader = cluster.healthy().await;
@@ -312,8 +253,8 @@ async fn other_stores_tell_what_they_know() {
     ] {
         says(&Cluster::prepare(options(store)).await, 0, "dcs status", 0, expected).await;
     }
-    let mut cluster = cluster(Store::Etcd { members: 3 }).await;
-    let leader = cluster.healthy().await;
+    let mut cluster = Cluster::start(options(Store::Etcd { members: 3 })).await;
+    let leader = ready(&cluster).await;
     assert_eq!(
         says(&cluster, 0, "dcs status", 0, "3 of 3 voters answer")
             .await
@@ -347,9 +288,13 @@ async fn other_stores_tell_what_they_know() {
 /// The record of the dead member outlasts the test.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_leader_tells_what_etcd_does_not() {
-    let mut cluster = super::problems::two_nodes(json!({"ttl": 600})).await;
-    (0..2).for_each(|i| cluster.start_agent(i));
-    let leader = cluster.healthy().await;
+    let mut cluster = Cluster::start(ClusterOptions {
+        nodes: 2,
+        dcs: json!({"ttl": 600}),
+        ..options(Store::Etcd { members: 1 })
+    })
+    .await;
+    let leader = ready(&cluster).await;
     says(&cluster, leader, "health", 0, "no failure (the store has one server)").await;
     says(&cluster, leader, "explain", 0, "the store would have no majority with 0 of 1 voters")
         .await;
@@ -360,4 +305,69 @@ async fn the_leader_tells_what_etcd_does_not() {
     assert_eq!(shown["members"][1 - leader]["state"], "streaming", "{shown}");
     cluster.start_agent(1 - leader);
     says(&cluster, leader, "health", 0, "is healthy").await;
+}
+
+mod quick {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+    async fn a_cluster_moves_to_etcd_and_back() {
+        let cluster = Cluster::start(options(Store::Raft)).await;
+        let etcd = Etcd::start(EtcdVersion::V35, 1).await;
+        ready(&cluster).await;
+        succeeds(&cluster, 0, "switchover --force").await;
+        let leader = ready(&cluster).await;
+        says(&cluster, 0, "health", 0, "is healthy").await;
+        let history = says(&cluster, 0, "history", 0, "| switchover").await;
+        succeeds(&cluster, 0, "edit-config --force -p work_mem=7MB").await;
+        let config = succeeds(&cluster, 0, "show-config").await;
+        let (before, writers) = (postmasters(&cluster), Writers::start(&cluster).await);
+        let began = Instant::now();
+
+        let given_up =
+            format!("dcs move --force --progress-file given-up --to etcd3://{}", etcd.hosts());
+        interrupt_at(&cluster, 0, &given_up, "The cluster is paused").await;
+        succeeds(&cluster, 0, "resume --wait").await;
+        let (code, said) = cluster.run_ctl(0, &given_up).await;
+        assert!(code == 1 && said.contains("was resumed in the old store"), "{said}");
+
+        let order = [(leader + 1) % 3, (leader + 2) % 3, leader];
+        move_to(
+            &cluster,
+            &format!("etcd3://{}", etcd.hosts()),
+            |_| json!({"etcd3": {"hosts": etcd.hosts()}}),
+            order,
+        )
+        .await;
+        assert!(succeeds(&cluster, 1, "dcs status").await.contains("etcd3"));
+        let (code, said) =
+            cluster.run_ctl(0, &format!("dcs move --force --to etcd3://{}", etcd.hosts())).await;
+        assert!(code == 1 && said.contains("runs in that store already"), "{said}");
+
+        let members: Vec<_> =
+            ports::free_ports(3).iter().map(|port| format!("127.0.0.1:{port}")).collect();
+        let raft = |i: usize| {
+            let data_dir = cluster.nodes[i].dir.join("new-raft");
+            json!({"raft": {"self_addr": members[i], "partner_addrs": members, "data_dir": data_dir, "password": "dummy"}})
+        };
+        move_to(
+            &cluster,
+            &format!("raft://:dummy@{}", members.join(",")),
+            raft,
+            [leader, order[0], order[1]],
+        )
+        .await;
+
+        assert_eq!(succeeds(&cluster, 2, "history").await, history);
+        assert_eq!(succeeds(&cluster, 2, "show-config").await, config);
+        assert_eq!(
+            (cluster.healthy().await, postmasters(&cluster)),
+            (leader, before),
+            "{}",
+            cluster.report()
+        );
+        let written = writers.stop().await;
+        check::never_interrupted(&cluster, &written, began);
+        check::verify(&cluster, &written, &[]).await;
+    }
 }

@@ -394,77 +394,6 @@ async fn a_value_in_latin1_is_refused() {
     machine.run(&format!("{refusal} && ! test -e bad.yml"), &server);
 }
 
-/// A server with settings, a password and rules of its own becomes a cluster with TLS and quorum commit, after some
-/// attempts that must leave it alone.
-#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn init_makes_a_cluster_of_a_server() {
-    let mut machine = Machine::new();
-    let server = machine.server("data", "shop.region = 'north'\n");
-    machine.start(&server, &server.data.join("postgresql.conf"), "-c maintenance_work_mem=70MB");
-    machine.add_observer(&server);
-    machine.sql(&server, "ALTER SYSTEM SET work_mem = '5MB'; SELECT pg_reload_conf()");
-    machine.shows("psql -XAt -d postgres -c 'SHOW work_mem'", &server, "5MB").await;
-    let init = format!(
-        "hathi init --yes --address 127.0.0.1 --others 127.0.0.2 --postgres-port {} --api-port {} --raft-port {}",
-        server.port,
-        ports::free_port(),
-        ports::free_port()
-    );
-    let refuses = |machine: &Machine, line: &str, words: &str| {
-        let before = machine.sql(&server, POSTMASTER);
-        let output = machine.output(line, &server);
-        let said = String::from_utf8_lossy(&output.stderr);
-        assert!(
-            !output.status.success() && said.lines().count() == 1 && said.contains(words),
-            "{line}: {said}"
-        );
-        assert_eq!(machine.sql(&server, POSTMASTER), before);
-    };
-    refuses(&machine, &init, "add --take-over");
-    refuses(&machine, &format!("{init} --take-over=none"), "no PostgreSQL");
-    let take_over = format!("{init} --take-over");
-    machine.run("cp data/pg_hba.conf rules; echo 'host all' >>data/pg_hba.conf", &server);
-    refuses(&machine, &take_over, "would not start again");
-    machine.run("cp rules data/pg_hba.conf", &server);
-    assert!(!machine.path("hathi-main.yml").exists());
-    assert_eq!(machine.sql(&server, "SELECT count(*) FROM pg_roles WHERE rolname ~ '^hathi'"), "0");
-
-    let secret = "sed -n 's/^# secret: //p' hathi-main.yml";
-    machine.run(&take_over, &server);
-    let first_secret = machine.run(secret, &server);
-    let said = machine.run(&take_over, &server);
-    assert_eq!(machine.run(secret, &server), first_secret);
-    assert!(said.contains(&format!("@127.0.0.1:{0},127.0.0.2:{0}/", server.port)), "{said}");
-    let restarted = machine.sql(&server, POSTMASTER);
-    machine.start_agent("hathi hathi-main.yml", &server);
-    let list = "hathi ctl -c hathi-main.yml list";
-    machine.shows(list, &server, "Leader").await;
-    machine.shows("cat data/pg_hba.conf", &server, "Do not edit").await;
-    assert!(machine.run(&format!("{init} --take-over=data"), &server).contains("unchanged"));
-    refuses(&machine, &format!("{init} --take-over=data --cluster other"), "manages");
-
-    let join = said.lines().find(|line| line.contains("hathi init --join")).expect("a command");
-    machine.run(&format!("mkdir two; {secret} | {join} --directory two"), &server);
-    machine.start_agent("hathi two/hathi-main.yml", &server);
-    let shown = machine.shows(list, &server, "Quorum Standby").await;
-    assert!(!shown.contains("Pending restart"), "{shown}");
-    assert_eq!(machine.sql(&server, POSTMASTER), restarted);
-    assert_eq!(
-        machine.sql(
-            &server,
-            "SELECT ssl FROM pg_stat_replication JOIN pg_stat_ssl USING (pid) LIMIT 1"
-        ),
-        "t"
-    );
-    let settings = "SELECT string_agg(current_setting(name), ' ') \
-                    FROM unnest('{shop.region,work_mem,maintenance_work_mem,wal_log_hints}'::text[]) name";
-    // The old password, without TLS.
-    for host in ["127.0.0.1", "127.0.0.2"] {
-        let line = format!("PGSSLMODE=disable psql -XAt -h {host} -d postgres -c \"{settings}\"");
-        machine.shows(&line, &server, "north 5MB 70MB on").await;
-    }
-}
-
 /// No member knows the authority of the server's own certificate. Its signature is of the kind that hides its hash. The
 /// exchange needs SCRAM, also after a restore of a server whose default is MD5.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
@@ -515,4 +444,87 @@ async fn refused(machine: &mut Machine, name: &str, server: &Server, text: &str)
     .expect("the waiting thread");
     assert_eq!(status.and_then(|status| status.code()), Some(1), "{log}");
     assert!(log.lines().last().is_some_and(|line| line.contains(text)), "{log}");
+}
+
+mod quick {
+    use super::*;
+
+    /// A server with settings, a password and rules of its own becomes a cluster with TLS and quorum commit, after some
+    /// attempts that must leave it alone.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+    async fn init_makes_a_cluster_of_a_server() {
+        let mut machine = Machine::new();
+        let server = machine.server("data", "shop.region = 'north'\n");
+        machine.start(
+            &server,
+            &server.data.join("postgresql.conf"),
+            "-c maintenance_work_mem=70MB",
+        );
+        machine.add_observer(&server);
+        machine.sql(&server, "ALTER SYSTEM SET work_mem = '5MB'; SELECT pg_reload_conf()");
+        machine.shows("psql -XAt -d postgres -c 'SHOW work_mem'", &server, "5MB").await;
+        let init = format!(
+            "hathi init --yes --address 127.0.0.1 --others 127.0.0.2 --postgres-port {} --api-port {} --raft-port {}",
+            server.port,
+            ports::free_port(),
+            ports::free_port()
+        );
+        let refuses = |machine: &Machine, line: &str, words: &str| {
+            let before = machine.sql(&server, POSTMASTER);
+            let output = machine.output(line, &server);
+            let said = String::from_utf8_lossy(&output.stderr);
+            assert!(
+                !output.status.success() && said.lines().count() == 1 && said.contains(words),
+                "{line}: {said}"
+            );
+            assert_eq!(machine.sql(&server, POSTMASTER), before);
+        };
+        refuses(&machine, &init, "add --take-over");
+        refuses(&machine, &format!("{init} --take-over=none"), "no PostgreSQL");
+        let take_over = format!("{init} --take-over");
+        machine.run("cp data/pg_hba.conf rules; echo 'host all' >>data/pg_hba.conf", &server);
+        refuses(&machine, &take_over, "would not start again");
+        machine.run("cp rules data/pg_hba.conf", &server);
+        assert!(!machine.path("hathi-main.yml").exists());
+        assert_eq!(
+            machine.sql(&server, "SELECT count(*) FROM pg_roles WHERE rolname ~ '^hathi'"),
+            "0"
+        );
+
+        let secret = "sed -n 's/^# secret: //p' hathi-main.yml";
+        machine.run(&take_over, &server);
+        let first_secret = machine.run(secret, &server);
+        let said = machine.run(&take_over, &server);
+        assert_eq!(machine.run(secret, &server), first_secret);
+        assert!(said.contains(&format!("@127.0.0.1:{0},127.0.0.2:{0}/", server.port)), "{said}");
+        let restarted = machine.sql(&server, POSTMASTER);
+        machine.start_agent("hathi hathi-main.yml", &server);
+        let list = "hathi ctl -c hathi-main.yml list";
+        machine.shows(list, &server, "Leader").await;
+        machine.shows("cat data/pg_hba.conf", &server, "Do not edit").await;
+        assert!(machine.run(&format!("{init} --take-over=data"), &server).contains("unchanged"));
+        refuses(&machine, &format!("{init} --take-over=data --cluster other"), "manages");
+
+        let join = said.lines().find(|line| line.contains("hathi init --join")).expect("a command");
+        machine.run(&format!("mkdir two; {secret} | {join} --directory two"), &server);
+        machine.start_agent("hathi two/hathi-main.yml", &server);
+        let shown = machine.shows(list, &server, "Quorum Standby").await;
+        assert!(!shown.contains("Pending restart"), "{shown}");
+        assert_eq!(machine.sql(&server, POSTMASTER), restarted);
+        assert_eq!(
+            machine.sql(
+                &server,
+                "SELECT ssl FROM pg_stat_replication JOIN pg_stat_ssl USING (pid) LIMIT 1"
+            ),
+            "t"
+        );
+        let settings = "SELECT string_agg(current_setting(name), ' ') \
+                    FROM unnest('{shop.region,work_mem,maintenance_work_mem,wal_log_hints}'::text[]) name";
+        // The old password, without TLS.
+        for host in ["127.0.0.1", "127.0.0.2"] {
+            let line =
+                format!("PGSSLMODE=disable psql -XAt -h {host} -d postgres -c \"{settings}\"");
+            machine.shows(&line, &server, "north 5MB 70MB on").await;
+        }
+    }
 }

@@ -264,7 +264,8 @@ pub async fn start_clusters() -> [Cluster; 2] {
 
 async fn cluster() -> Cluster {
     let store = Store::Etcd { members: 1 };
-    let mut options = ClusterOptions::new(Agent::Hathi, store, crate::hathi());
+    let mut options =
+        ClusterOptions::new(Agent::Hathi, store, crate::hathi()).with_patronis_defaults();
     // Short cycles: a member's record tells of a change at its next one.
     options.dcs = json!({"loop_wait": 1});
     let mut cluster = Cluster::prepare(options).await;

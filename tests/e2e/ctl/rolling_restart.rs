@@ -8,7 +8,8 @@ use serde_json::{Value, json};
 /// Starts a cluster that the first node leads.
 async fn cluster() -> Cluster {
     let store = Store::Etcd { members: 1 };
-    let mut options = ClusterOptions::new(Agent::Hathi, store, crate::hathi());
+    let mut options =
+        ClusterOptions::new(Agent::Hathi, store, crate::hathi()).with_patronis_defaults();
     // Short cycles, and records that outlive their agent for long.
     options.dcs = json!({"loop_wait": 1, "ttl": 600});
     let mut cluster = Cluster::prepare(options).await;

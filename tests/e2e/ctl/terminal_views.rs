@@ -137,39 +137,47 @@ async fn asks_after(terminal: &Terminal<'_>, text: &str) -> String {
     terminal.waits(&format!("a question after {text:?}"), asks).await
 }
 
-/// The cluster is drawn on 80 columns, a key sends its request after a yes, and the terminal is as before
-/// once the program ends.
-#[tokio::test]
-async fn top_shows_a_cluster_and_takes_requests() {
-    let cluster = records::without_agents().await;
-    let members = ScriptedMembers::start(&cluster, "demo").await;
-    let terminal = Terminal::start(&cluster, "top demo", &[]).await;
-    let screen = terminal.shows(&["a leads, 2 standbys stream", "+ c", "q quit"]).await;
-    assert!(screen.lines().all(|line| line.trim_end().chars().count() <= 80), "{screen}");
-    // A change is drawn as soon as the DCS tells of it.
-    records::write(&cluster, "demo/leader", &json!("b")).await;
-    terminal.shows(&["b became the leader"]).await;
-    terminal.press("p").await;
-    terminal.shows(&["Pause the cluster?", "y: yes   n: no"]).await;
-    terminal.press("n").await;
-    terminal.shows(&["q quit"]).await;
-    assert!(members.take_requests().iter().all(|request| request.line.starts_with("GET ")));
-    terminal.press("p").await;
-    terminal.shows(&["Pause the cluster?"]).await;
-    terminal.press("y").await;
-    terminal.shows(&["Success: cluster management is paused"]).await;
-    let requests = members.take_requests();
-    let pause = requests.iter().find(|request| request.line == "PATCH /config");
-    assert_eq!(pause.map(|request| &request.body), Some(&json!({"pause": true})), "{requests:?}");
-    terminal.press("q").await;
-    assert_eq!(terminal.ended().await, 0);
-    terminal.waits("the screen before", |screen| !screen.contains("q quit")).await;
+mod quick {
+    use super::*;
 
-    let terminal = Terminal::start(&cluster, "top demo", &[("NO_COLOR", "1")]).await;
-    terminal.shows(&["q quit"]).await;
-    let screen = terminal.screen_with_colours().await;
-    // tmux names the colours of the terminal itself, too.
-    let screen = screen.replace("\x1b[39m", "").replace("\x1b[49m", "");
-    // The chosen member is the first one. The sequence for reversed text ends in `7m`.
-    assert!(screen.contains("7mb ") && !screen.contains("\x1b[3"), "{screen:?}");
+    /// The cluster is drawn on 80 columns, a key sends its request after a yes, and the terminal is as before
+    /// once the program ends.
+    #[tokio::test]
+    async fn top_shows_a_cluster_and_takes_requests() {
+        let cluster = records::without_agents().await;
+        let members = ScriptedMembers::start(&cluster, "demo").await;
+        let terminal = Terminal::start(&cluster, "top demo", &[]).await;
+        let screen = terminal.shows(&["a leads, 2 standbys stream", "+ c", "q quit"]).await;
+        assert!(screen.lines().all(|line| line.trim_end().chars().count() <= 80), "{screen}");
+        // A change is drawn as soon as the DCS tells of it.
+        records::write(&cluster, "demo/leader", &json!("b")).await;
+        terminal.shows(&["b became the leader"]).await;
+        terminal.press("p").await;
+        terminal.shows(&["Pause the cluster?", "y: yes   n: no"]).await;
+        terminal.press("n").await;
+        terminal.shows(&["q quit"]).await;
+        assert!(members.take_requests().iter().all(|request| request.line.starts_with("GET ")));
+        terminal.press("p").await;
+        terminal.shows(&["Pause the cluster?"]).await;
+        terminal.press("y").await;
+        terminal.shows(&["Success: cluster management is paused"]).await;
+        let requests = members.take_requests();
+        let pause = requests.iter().find(|request| request.line == "PATCH /config");
+        assert_eq!(
+            pause.map(|request| &request.body),
+            Some(&json!({"pause": true})),
+            "{requests:?}"
+        );
+        terminal.press("q").await;
+        assert_eq!(terminal.ended().await, 0);
+        terminal.waits("the screen before", |screen| !screen.contains("q quit")).await;
+
+        let terminal = Terminal::start(&cluster, "top demo", &[("NO_COLOR", "1")]).await;
+        terminal.shows(&["q quit"]).await;
+        let screen = terminal.screen_with_colours().await;
+        // tmux names the colours of the terminal itself, too.
+        let screen = screen.replace("\x1b[39m", "").replace("\x1b[49m", "");
+        // The chosen member is the first one. The sequence for reversed text ends in `7m`.
+        assert!(screen.contains("7mb ") && !screen.contains("\x1b[3"), "{screen:?}");
+    }
 }

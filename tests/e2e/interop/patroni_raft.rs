@@ -1,6 +1,6 @@
 //! A cluster on Patroni's own Raft moves to the embedded store, as docs/patroni.md says.
 
-use super::{patronictl, synchronous};
+use super::{options, patronictl, synchronous};
 use hathi_test_support::cluster::patroni_bin;
 use hathi_test_support::process::Process;
 use hathi_test_support::writers::{Pace, TABLE};
@@ -63,8 +63,7 @@ async fn a_witness_replaces_the_controller() {
 }
 
 async fn prepare(dcs: Value) -> Cluster {
-    let options = ClusterOptions::new(Agent::Patroni, Store::Raft, crate::hathi());
-    Cluster::prepare(ClusterOptions { dcs, ..options }).await
+    Cluster::prepare(ClusterOptions { dcs, ..options(Store::Raft) }).await
 }
 
 /// Returns the leader.

@@ -2,7 +2,7 @@
 
 use hathi_test_support::ports::free_port;
 use hathi_test_support::process::{self, Process, tail};
-use hathi_test_support::{Agent, Cluster, ClusterOptions, Store, etcd, rest, sql, wait, yaml};
+use hathi_test_support::{Cluster, Store, etcd, rest, sql, wait, yaml};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 use std::path::PathBuf;
@@ -107,8 +107,7 @@ async fn wait_for_value(port: u16, query: &str, expected: &str) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cluster_is_managed_from_its_creation_to_its_end() {
-    let options = ClusterOptions::new(Agent::Hathi, Store::Etcd { members: 1 }, crate::hathi());
-    let cluster = Cluster::prepare(options).await;
+    let cluster = Cluster::prepare(super::options(Store::Etcd { members: 1 })).await;
     let pglift = Pglift::install(&cluster);
 
     let (primary, api) = pglift.create("one");

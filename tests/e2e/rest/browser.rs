@@ -2,6 +2,7 @@
 //! `HATHI_SCREENSHOTS=docs/ui` saves the pictures there.
 
 use super::options;
+use hathi_test_support::fast_failover::looks_ready;
 use hathi_test_support::{Cluster, Store};
 use serde_json::json;
 use std::net::SocketAddr;
@@ -21,9 +22,11 @@ async fn load_page(page: SocketAddr, profile: &Path, more: &[String]) -> String 
     command
         .args(["--no-sandbox", "--disable-gpu", "--disable-dev-shm-usage", "--hide-scrollbars"])
         .args(["--no-first-run", "--disable-background-networking", "--virtual-time-budget=8000"])
+        // The browser does not know the authority of the cluster.
+        .arg("--ignore-certificate-errors")
         .arg(format!("--user-data-dir={}", profile.display()))
         .args(more)
-        .arg(format!("http://{page}/ui?still"))
+        .arg(format!("https://{page}/ui?still"))
         .stdin(Stdio::null())
         .kill_on_drop(true);
     let out = tokio::time::timeout(LOAD_LIMIT, command.output()).await;
@@ -38,12 +41,13 @@ async fn load_page(page: SocketAddr, profile: &Path, more: &[String]) -> String 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_page_shows_the_cluster() {
     let cluster = Cluster::start(options(Store::Raft)).await;
-    let old = cluster.leader().await.expect("a leader");
+    let ready = || cluster.wait("standbys that may take over", || looks_ready(&cluster));
+    let old = ready().await;
     let new = (old + 1) % 3;
     let names: Vec<&str> = cluster.nodes.iter().map(|node| node.name.as_str()).collect();
     let order = json!({"leader": names[old], "candidate": names[new]});
     cluster.switch_over(old, order).await;
-    assert_eq!(cluster.healthy().await, new);
+    assert_eq!(ready().await, new);
     let work = tempfile::tempdir().expect("a directory");
     let page = cluster.nodes[new].rest();
     for paused in [true, false] {
@@ -53,7 +57,7 @@ async fn the_page_shows_the_cluster() {
     let dom = load_page(page, work.path(), &["--dump-dom".to_owned()]).await;
     let newest = dom.split_once(r#"id="decisions""#).and_then(|(_, it)| it.split("<tr>").nth(2));
     assert!(newest.is_some_and(|row| !row.contains("PAUSE")), "{dom}");
-    assert_eq!(cluster.healthy().await, new);
+    assert_eq!(ready().await, new);
     let at = (chrono::Utc::now() + chrono::TimeDelta::hours(8)).to_rfc3339();
     let later = json!({"leader": names[new], "candidate": names[old], "scheduled_at": at});
     let answer = cluster.send(old, "POST", "/switchover", later).await.expect("an answer");

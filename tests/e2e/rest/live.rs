@@ -1,7 +1,6 @@
 //! Sends one request over a plain socket, exactly as given, and returns its whole answer.
 
 use hathi_test_support::wait::PATIENCE;
-use serde_json::Value;
 use std::net::SocketAddr;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -23,10 +22,6 @@ impl Reply {
             let (key, value) = line.split_once(": ")?;
             key.eq_ignore_ascii_case(name).then_some(value)
         })
-    }
-
-    pub fn json(&self) -> Value {
-        serde_json::from_str(&self.body).unwrap_or(Value::Null)
     }
 }
 

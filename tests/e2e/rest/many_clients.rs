@@ -1,8 +1,11 @@
 //! An agent with many clients keeps its lease, answers its health checks, and ends on SIGTERM.
 
-use super::live::ask;
 use super::options;
-use hathi_test_support::{Cluster, Store, sql, wait};
+use crate::network::network_test::NetworkTest;
+use crate::shared::{Expected, steps};
+use base64::prelude::{BASE64_STANDARD, Engine};
+use hathi_test_support::fast_failover::looks_ready;
+use hathi_test_support::{Cluster, Store, rest, sql, tls, wait};
 use serde_json::json;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -17,13 +20,12 @@ const TTL: Duration = Duration::from_secs(20);
 const CONNECTIONS_OF_EACH_KIND: usize = 400;
 
 /// Opens connections, sends `sends` on each, keeps them open, and replaces those that the server closes.
-async fn occupy(to: SocketAddr, sends: &'static [u8], on: Arc<AtomicBool>, made: Arc<AtomicU64>) {
+async fn occupy(to: SocketAddr, sends: String, on: Arc<AtomicBool>, made: Arc<AtomicU64>) {
     let mut held = std::collections::VecDeque::new();
     while on.load(Ordering::Relaxed) {
-        if let Ok(Ok(mut stream)) =
-            tokio::time::timeout(Duration::from_secs(2), TcpStream::connect(to)).await
-        {
-            let _ = stream.write_all(sends).await;
+        let connect = async { tls::encrypt(TcpStream::connect(to).await?).await };
+        if let Ok(Ok(mut stream)) = tokio::time::timeout(Duration::from_secs(2), connect).await {
+            let _ = stream.write_all(sends.as_bytes()).await;
             held.push_back(stream);
             made.fetch_add(1, Ordering::Relaxed);
         }
@@ -37,7 +39,7 @@ async fn occupy(to: SocketAddr, sends: &'static [u8], on: Arc<AtomicBool>, made:
 
 async fn timeline(cluster: &Cluster, node: usize) -> String {
     let sql = "SELECT timeline_id FROM pg_control_checkpoint()";
-    sql::value(cluster.nodes[node].pg_port, sql).await.expect("its timeline")
+    sql::value(cluster.nodes[node].pg(), sql).await.expect("its timeline")
 }
 
 /// For longer than the lease, many clients occupy the API of a live primary
@@ -49,19 +51,18 @@ async fn many_clients_delay_neither_lease_nor_shutdown() {
     let mut options = options(Store::Etcd { members: 1 });
     options.dcs = json!({"ttl": 20, "loop_wait": 5, "retry_timeout": 5});
     let mut cluster = Cluster::start(options).await;
-    let leader = cluster.leader().await.expect("a leader");
+    let leader = cluster.wait("standbys that may take over", || looks_ready(&cluster)).await;
     let to = cluster.nodes[leader].rest();
     let before = timeline(&cluster, leader).await;
     let on = Arc::new(AtomicBool::new(true));
     let made = Arc::new(AtomicU64::new(0));
     let mut clients = JoinSet::new();
-    let sends: [&'static [u8]; 5] = [
-        b"",
-        b"GET /primary HTTP/1.1\r\nHost: x\r\n\r\n",
-        b"GET /metrics HTTP/1.1\r\nHost: x\r\n\r\n",
-        b"GET /cluster HTTP/1.1\r\nHost: x\r\n\r\n",
-        b"POST /switchover HTTP/1.1\r\nContent-Length: 20\r\n\r\n{\"leader\": \"nobody\"}",
-    ];
+    let login = BASE64_STANDARD.encode(format!("{}:{}", rest::USER, rest::PASSWORD));
+    let get = |path| format!("GET {path} HTTP/1.1\r\nHost: x\r\n\r\n");
+    let refused = format!(
+        "POST /switchover HTTP/1.1\r\nAuthorization: Basic {login}\r\nContent-Length: 20\r\n\r\n{{\"leader\": \"nobody\"}}"
+    );
+    let sends = [String::new(), get("/primary"), get("/metrics"), get("/cluster"), refused];
     for sends in sends {
         clients.spawn(occupy(to, sends, on.clone(), made.clone()));
     }
@@ -70,21 +71,21 @@ async fn many_clients_delay_neither_lease_nor_shutdown() {
     while began.elapsed() < TTL + Duration::from_secs(5) || made.load(Ordering::Relaxed) <= 1_000 {
         assert!(began.elapsed() < wait::PATIENCE, "too few clients for a crowd");
         // It has a time limit: a request that queued behind the others would wait until they end.
-        let reply = ask(to, "GET", "/primary", None).await;
+        let reply = cluster.get(leader, "/primary").await;
         let reply = reply.unwrap_or_else(|why| panic!("{why}\n{}", cluster.report()));
-        assert_eq!(reply.code(), 200, "{}\n{}", reply.body, cluster.report());
+        assert_eq!(reply.status, 200, "{}\n{}", reply.body, cluster.report());
         // At the connection limit this connection may be evicted. A metrics client tries again.
-        let mut metrics = ask(to, "GET", "/metrics", None).await;
+        let mut metrics = cluster.get(leader, "/metrics").await;
         for _ in 0..20 {
             if metrics.is_err() {
-                metrics = ask(to, "GET", "/metrics", None).await;
+                metrics = cluster.get(leader, "/metrics").await;
             }
         }
         let metrics = metrics.expect("an answer").body;
         let left = metrics.lines().find(|line| line.starts_with("hathi_lease_seconds_left{"));
         let left = left.and_then(|line| line.rsplit(' ').next()?.parse::<f64>().ok());
         lowest = lowest.min((left.expect("a sample") * 1000.0) as u64);
-        let written = sql::value(cluster.nodes[leader].pg_port, "SELECT pg_current_wal_lsn()");
+        let written = sql::value(cluster.nodes[leader].pg(), "SELECT pg_current_wal_lsn()");
         assert!(written.await.is_ok(), "PostgreSQL serves");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
@@ -102,27 +103,32 @@ async fn many_clients_delay_neither_lease_nor_shutdown() {
     cluster.healthy().await;
 }
 
-/// The socket file, the limits and the strict mode are taken from the agent's file.
-#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn the_file_configures_the_server() {
-    let mut options = options(Store::Raft);
-    options.nodes = 1;
-    options.local = json!({"restapi": {"strict_config": true, "request_timeout": 3}});
-    let cluster = Cluster::start(options).await;
-    let to = cluster.nodes[0].rest();
-    let refused = ask(to, "PATCH", "/config", Some(r#"{"ttl": "abc", "x": 1}"#)).await;
-    let refused = refused.expect("an answer");
-    assert_eq!(refused.code(), 422, "{}", refused.body);
+/// The limits and the strict mode are taken from the agent's file.
+async fn the_file_configures_the_server(test: &mut NetworkTest) -> Expected {
+    let (cluster, node) = (&test.cluster, test.replica());
+    cluster.change_file(node, |file| {
+        file["restapi"]["strict_config"] = json!(true);
+        file["restapi"]["request_timeout"] = json!(3);
+    });
+    cluster.logged(node, "configuration reloaded").await;
+    let patch =
+        async |change| cluster.send(node, "PATCH", "/config", change).await.expect("an answer");
+    let refused = patch(json!({"ttl": "abc", "x": 1})).await;
+    assert_eq!(refused.status, 422, "{}", refused.body);
     assert!(refused.body.contains("ttl: is not a whole number"), "{}", refused.body);
-    let config = ask(to, "GET", "/config", None).await.expect("an answer").json();
+    let config = cluster.get(node, "/config").await.expect("an answer").json();
     assert!(config["x"].is_null() && config["ttl"].is_number(), "{config}");
-    let taken = ask(to, "PATCH", "/config", Some(r#"{"maximum_lag_on_failover": 2097152}"#)).await;
-    let taken = taken.expect("an answer");
-    assert_eq!((taken.code(), taken.header("warning")), (200, None));
+    let taken = patch(json!({"maximum_lag_on_failover": 2_097_152})).await;
+    assert_eq!((taken.status, taken.warnings), (200, Vec::new()));
     let started = Instant::now();
-    let mut silent = TcpStream::connect(to).await.expect("it listens");
+    let mut silent = TcpStream::connect(cluster.nodes[node].rest()).await.expect("it listens");
     let mut sink = tokio::io::sink();
     let ended = tokio::io::copy(&mut silent, &mut sink);
     let ended = tokio::time::timeout(wait::PATIENCE, ended).await;
     assert!(ended.is_ok() && started.elapsed() > Duration::from_millis(2_900), "let go in time");
+    Expected::CALM
+}
+
+steps! {
+    quick: the_file_configures_the_server;
 }

@@ -26,7 +26,7 @@ pub fn text<'a>(request: &'a Value, key: &str) -> &'a str {
 impl Replay {
     /// Starts three nodes on etcd with this dynamic configuration. The leader is alpha.
     pub async fn new(dcs: Value) -> Self {
-        let mut options = options(Store::Etcd { members: 1 });
+        let mut options = options(Store::Etcd { members: 1 }).with_patronis_defaults();
         options.dcs = dcs;
         let cluster = Cluster::start(options).await;
         let leader = cluster.leader().await.expect("a leader");

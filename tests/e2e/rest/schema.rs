@@ -2,7 +2,7 @@
 //! and others that it forbids. Every answer must have a described status, type and form.
 
 use super::options;
-use hathi_test_support::{Cluster, Store, etcd};
+use hathi_test_support::{Cluster, Store, etcd, rest};
 use serde_json::json;
 use std::process::Stdio;
 use std::time::Duration;
@@ -23,13 +23,15 @@ async fn the_agent_answers_as_described() {
     // Invalid settings are refused. Otherwise the agent would apply them, as it should.
     options.local = json!({"restapi": {"strict_config": true}});
     let cluster = Cluster::start(options).await;
-    let url = format!("http://{}", cluster.nodes[0].rest());
+    let url = format!("https://{}", cluster.nodes[0].rest());
     let work = tempfile::tempdir().expect("a directory");
     let mut command = Command::new(program);
     command
         .current_dir(work.path())
         // One worker: with two, schemathesis itself sometimes fails.
         .args(["run", &format!("{url}/openapi.json"), "--url", &url, "--no-color"])
+        .args(["--auth", &format!("{}:{}", rest::USER, rest::PASSWORD), "--tls-verify"])
+        .args(cluster.nodes[0].authority())
         .args(["--phases", "examples,coverage,fuzzing", "--max-examples", "15", "--workers", "1"])
         .args(["--generation-deterministic"])
         .args(["--request-timeout", "240", "--continue-on-failure", "--warnings", "off"])

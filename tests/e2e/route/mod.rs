@@ -5,21 +5,29 @@
 
 mod any_moment;
 mod clients;
-mod command;
 mod through_haproxy;
 mod through_pgbouncer;
 
-use hathi_test_support::{Agent, Cluster, ClusterOptions, Store, sql};
+#[path = "."]
+mod quick {
+    mod command;
+}
+
+use hathi_test_support::fast_failover::looks_ready;
+use hathi_test_support::{Cluster, sql};
 use serde_json::{Value, json};
 
-/// A cluster with this dynamic configuration, and the table of the clients.
-async fn cluster(dcs: Value) -> Cluster {
-    let mut options = ClusterOptions::new(Agent::Hathi, Store::Raft, crate::hathi());
-    options.dcs = dcs;
-    let cluster = Cluster::start(options).await;
+/// Creates the table of the clients.
+async fn create_table(cluster: &Cluster) {
     let leader = cluster.leader().await.expect("the leader of a healthy cluster");
     sql::query(cluster.nodes[leader].pg(), clients::TABLE).await.expect("a table");
-    cluster
+}
+
+/// Changes the dynamic configuration.
+async fn configure(cluster: &Cluster, change: Value) {
+    let leader = cluster.leader().await.expect("the leader of a healthy cluster");
+    let answer = cluster.send(leader, "PATCH", "/config", change).await.expect("an answer");
+    assert_eq!(answer.status, 200, "{}", answer.body);
 }
 
 /// Moves the primary to the next member, and returns its number.
@@ -34,5 +42,6 @@ async fn switch_over(cluster: &Cluster) -> usize {
 
 /// Waits until every member follows the new primary, so that the next switchover is possible.
 async fn settled(cluster: &Cluster, primary: usize) {
-    assert_eq!(cluster.healthy().await, primary, "{}", cluster.report());
+    let leader = cluster.wait("standbys that may take over", || looks_ready(cluster)).await;
+    assert_eq!(leader, primary, "{}", cluster.report());
 }

@@ -1,17 +1,26 @@
 //! HAProxy in front of a cluster.
 
 use super::clients::Clients;
-use super::{cluster, settled, switch_over, through_pgbouncer};
+use super::{configure, create_table, settled, switch_over, through_pgbouncer};
+use crate::network::network_test::NetworkTest;
+use crate::shared::{Expected, steps};
 use hathi_test_support::haproxy::{self, WRITES};
 use hathi_test_support::process::{pause_pid, signal_pid};
 use hathi_test_support::wait::{self};
-use hathi_test_support::{Cluster, Haproxy, HaproxyOptions, Pgbouncer, PgbouncerOptions, Router};
+use hathi_test_support::{Cluster, Haproxy, HaproxyOptions, Router};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 
-/// What `hathi route --config haproxy` prints for new connections without a server: they are tried again.
-const RETRIES: &str = "    retries 100\n    option redispatch 1\n    timeout connect 100ms\n    server none 127.0.0.1:1 backup\n";
+/// What `hathi route --config haproxy` prints for new connections without a server: they are tried again. It sets no
+/// `timeout check`, with which the TLS handshake of a check would get only `timeout connect`.
+const RETRIES: &str = "    retries 100\n    option redispatch 1\n    timeout connect 100ms\n    timeout check 0\n    \
+                       server none 127.0.0.1:1 backup\n";
+/// The checks that it prints.
+pub const USUAL_CHECKS: &str =
+    "inter 1s fastinter 50ms downinter 500ms fall 12 rise 1 check-ssl verify none";
+/// Checks that would notice nothing for an hour.
+const RARE_CHECKS: &str = "inter 1h fall 1 rise 1 check-ssl verify none";
 
 pub async fn in_front_of(cluster: &Cluster, checks: &'static str) -> Haproxy {
     let options = HaproxyOptions {
@@ -47,60 +56,62 @@ fn never_two(haproxy: &Haproxy) {
     }
 }
 
-/// Two routers, a reloaded HAProxy, and checks that would notice
-/// nothing for an hour.
-#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn switchovers_are_told_at_once() {
-    let cluster = cluster(json!({})).await;
-    let haproxy = in_front_of(&cluster, "inter 1h fall 1 rise 1").await;
-    let routers = [0, 1].map(|_| Router::start(&cluster, &section(&haproxy)));
+/// HAProxy has two routers, and is reloaded during the second switchover.
+async fn switchovers_are_told_at_once(test: &mut NetworkTest) -> Expected {
+    let cluster = &test.cluster;
+    create_table(cluster).await;
+    let haproxy = in_front_of(cluster, RARE_CHECKS).await;
+    let routers = [0, 1].map(|_| Router::start(cluster, &section(&haproxy)));
     let clients = Clients::start(haproxy.ports[0], 5);
     let mut timeline = clients.write_after(0).await;
     for reloads in [false, true, false] {
-        let switchover = switch_over(&cluster);
+        let switchover = switch_over(cluster);
         let new =
             if reloads { tokio::join!(switchover, haproxy.reload()).0 } else { switchover.await };
-        leads_to(&haproxy, &cluster, new).await;
+        leads_to(&haproxy, cluster, new).await;
         timeline = clients.write_after(timeline).await;
-        settled(&cluster, new).await;
+        settled(cluster, new).await;
         if !reloads {
             never_two(&haproxy);
         }
     }
     clients.stop().await;
     drop(routers);
+    Expected::new_leaders(3)
 }
 
 /// The postmaster is killed, and another member takes over.
-#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn a_crash_is_told_at_once() {
-    let cluster = cluster(json!({"primary_start_timeout": 0})).await;
-    let haproxy = in_front_of(&cluster, "inter 1h fall 1 rise 1").await;
-    let _router = Router::start(&cluster, &section(&haproxy));
+async fn a_crash_is_told_at_once(test: &mut NetworkTest) -> Expected {
+    let cluster = &test.cluster;
+    create_table(cluster).await;
+    configure(cluster, json!({"primary_start_timeout": 0})).await;
+    let haproxy = in_front_of(cluster, RARE_CHECKS).await;
+    let _router = Router::start(cluster, &section(&haproxy));
     let clients = Clients::start(haproxy.ports[0], 5);
     let timeline = clients.write_after(0).await;
     let old = cluster.leader().await.expect("the leader of a healthy cluster");
     cluster.kill_postmaster(old);
     clients.write_after(timeline).await;
     let new = cluster.another_leader(old).await;
-    leads_to(&haproxy, &cluster, new).await;
+    leads_to(&haproxy, cluster, new).await;
     clients.stop().await;
+    Expected::NEW_LEADER
 }
 
 /// The router is killed, or stands still, while the primary changes. HAProxy's checks do
 /// without it, and it does no harm when it is back.
-#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn the_router_fails_during_a_switchover() {
-    let cluster = cluster(json!({})).await;
-    let haproxy = in_front_of(&cluster, "inter 500ms fall 2 rise 1").await;
-    let mut router = Router::start(&cluster, &section(&haproxy));
+async fn the_router_fails_during_a_switchover(test: &mut NetworkTest) -> Expected {
+    let cluster = &test.cluster;
+    create_table(cluster).await;
+    let haproxy = in_front_of(cluster, USUAL_CHECKS).await;
+    let mut router = Router::start(cluster, &section(&haproxy));
     let clients = Clients::start(haproxy.ports[0], 5);
     let mut timeline = clients.write_after(0).await;
     // Killed or stopped; before the switchover, or as soon as HAProxy was told of the old primary's end.
     for (is_killed, is_early) in [(true, true), (true, false), (false, true), (false, false)] {
         let old = cluster.leader().await.expect("the leader of a healthy cluster");
         let name = &cluster.nodes[old].name;
-        leads_to(&haproxy, &cluster, old).await;
+        leads_to(&haproxy, cluster, old).await;
         let router_fails = async {
             if !is_early {
                 let stopped = wait::until("the end of the old primary", || async {
@@ -113,9 +124,9 @@ async fn the_router_fails_during_a_switchover() {
         };
         let new = if is_early {
             router_fails.await;
-            switch_over(&cluster).await
+            switch_over(cluster).await
         } else {
-            tokio::join!(switch_over(&cluster), router_fails).0
+            tokio::join!(switch_over(cluster), router_fails).0
         };
         timeline = clients.write_after(timeline).await;
         if is_killed {
@@ -123,29 +134,29 @@ async fn the_router_fails_during_a_switchover() {
         } else {
             signal_pid(router.process.pid(), Signal::CONT)
         }
-        leads_to(&haproxy, &cluster, new).await;
-        settled(&cluster, new).await;
-        leads_to(&haproxy, &cluster, new).await;
+        leads_to(&haproxy, cluster, new).await;
+        settled(cluster, new).await;
+        leads_to(&haproxy, cluster, new).await;
     }
     clients.stop().await;
+    Expected::new_leaders(4)
 }
 
 /// A primary whose agent is gone serves on in a pause. HAProxy's checks take it out, as
 /// without a router, and the router chooses no other server. PgBouncer's clients stay with it.
-#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn a_member_without_its_api() {
-    let mut cluster = cluster(json!({})).await;
-    let haproxy = in_front_of(&cluster, "inter 500ms fall 2 rise 1").await;
-    let pgbouncer = Pgbouncer::start(&PgbouncerOptions::default()).await;
+async fn a_member_without_its_api(test: &mut NetworkTest) -> Expected {
+    let cluster = &mut test.cluster;
+    create_table(cluster).await;
+    let haproxy = in_front_of(cluster, USUAL_CHECKS).await;
+    let pgbouncer = through_pgbouncer::start().await;
     let mut sections = through_pgbouncer::section(&pgbouncer, 30);
     sections["haproxy"] = section(&haproxy)["haproxy"].take();
-    let router = Router::start(&cluster, &sections);
+    let router = Router::start(cluster, &sections);
     let pooled = Clients::start(pgbouncer.port, 1);
     pooled.write_after(0).await;
     let primary = cluster.leader().await.expect("the leader of a healthy cluster");
-    leads_to(&haproxy, &cluster, primary).await;
-    let paused = cluster.send(primary, "PATCH", "/config", json!({"pause": true})).await;
-    assert_eq!(paused.expect("an answer").status, 200);
+    leads_to(&haproxy, cluster, primary).await;
+    configure(cluster, json!({"pause": true})).await;
     for node in 0..cluster.nodes.len() {
         cluster.decides_in_pause(node, true).await;
     }
@@ -162,5 +173,12 @@ async fn a_member_without_its_api() {
     pooled.write_after(0).await;
     pooled.stop().await;
     cluster.start_agent(primary);
-    leads_to(&haproxy, &cluster, primary).await;
+    leads_to(&haproxy, cluster, primary).await;
+    configure(cluster, json!({"pause": null})).await;
+    Expected::CALM
+}
+
+steps! {
+    quick: switchovers_are_told_at_once;
+    full: a_crash_is_told_at_once, the_router_fails_during_a_switchover, a_member_without_its_api;
 }

@@ -1,17 +1,27 @@
 //! PgBouncer in front of a cluster.
 
 use super::clients::Clients;
-use super::{cluster, settled, switch_over};
+use super::{configure, create_table, settled, switch_over};
+use crate::network::network_test::NetworkTest;
+use crate::shared::{Expected, steps};
 use hathi_test_support::process::{pause_pid, signal_pid};
 use hathi_test_support::sql::{self, SUPERUSER};
 use hathi_test_support::wait::{self, PATIENCE};
-use hathi_test_support::{Pgbouncer, PgbouncerOptions, Router};
+use hathi_test_support::{
+    Agent, Cluster, ClusterOptions, Pgbouncer, PgbouncerOptions, Router, Store,
+};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
 /// The old leader waits for the router: PgBouncer's clients are paused first.
 fn waits() -> Value {
-    json!({"router_pause_timeout": 30})
+    json!({"router_pause_timeout": 10})
+}
+
+/// Starts a PgBouncer for servers that need TLS.
+pub async fn start() -> Pgbouncer {
+    let more = "server_tls_sslmode = require";
+    Pgbouncer::start(&PgbouncerOptions { more, ..PgbouncerOptions::default() }).await
 }
 
 pub fn section(pgbouncer: &Pgbouncer, pause_timeout: u32) -> Value {
@@ -33,33 +43,36 @@ pub async fn has_paused(pgbouncer: &Pgbouncer, router: &Router, expected: &[&str
 }
 
 /// Switchovers under clients that write, and none sees an error.
-#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn switchovers_without_an_error() {
-    let cluster = cluster(waits()).await;
-    let pgbouncer = Pgbouncer::start(&PgbouncerOptions::default()).await;
-    let router = Router::start(&cluster, &section(&pgbouncer, 30));
+async fn switchovers_without_an_error(test: &mut NetworkTest) -> Expected {
+    let cluster = &test.cluster;
+    create_table(cluster).await;
+    configure(cluster, waits()).await;
+    let pgbouncer = start().await;
+    let router = Router::start(cluster, &section(&pgbouncer, 30));
     wait::until("the first session", || sql::value(pgbouncer.port, "SELECT 1"))
         .await
         .unwrap_or_else(|why| panic!("{why}\n{}", router.log()));
     let clients = Clients::start(pgbouncer.port, 20);
     let mut timeline = clients.write_after(0).await;
     for _ in 0..4 {
-        let new = switch_over(&cluster).await;
+        let new = switch_over(cluster).await;
         timeline = clients.write_after(timeline).await;
-        settled(&cluster, new).await;
+        settled(cluster, new).await;
     }
     let errors = clients.stop().await;
     assert!(errors.is_empty(), "{errors:?}\n{}\n{}", router.log(), cluster.report());
     has_paused(&pgbouncer, &router, &[]).await;
+    Expected::new_leaders(4)
 }
 
 /// The router is killed or stopped while clients wait. They go on,
 /// and the router that is back leads them to the new primary.
-#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn the_router_fails_during_a_pause() {
-    let cluster = cluster(waits()).await;
-    let pgbouncer = Pgbouncer::start(&PgbouncerOptions::default()).await;
-    let mut router = Router::start(&cluster, &section(&pgbouncer, 5));
+async fn the_router_fails_during_a_pause(test: &mut NetworkTest) -> Expected {
+    let cluster = &test.cluster;
+    create_table(cluster).await;
+    configure(cluster, waits()).await;
+    let pgbouncer = start().await;
+    let mut router = Router::start(cluster, &section(&pgbouncer, 5));
     wait::until("the first session", || sql::value(pgbouncer.port, "SELECT 1"))
         .await
         .unwrap_or_else(|why| panic!("{why}\n{}", router.log()));
@@ -80,24 +93,26 @@ async fn the_router_fails_during_a_pause() {
             // The old primary may have stopped meanwhile.
             let _ = open.rows("COMMIT", PATIENCE).await;
         };
-        let new = tokio::join!(switch_over(&cluster), router_fails).0;
+        let new = tokio::join!(switch_over(cluster), router_fails).0;
         if is_killed {
             router.restart()
         } else {
             signal_pid(router.process.pid(), Signal::CONT)
         }
         timeline = clients.write_after(timeline).await;
-        settled(&cluster, new).await;
+        settled(cluster, new).await;
         has_paused(&pgbouncer, &router, &[]).await;
     }
     clients.stop().await;
+    Expected::new_leaders(2)
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn a_crash_of_the_primary() {
-    let cluster = cluster(json!({"primary_start_timeout": 0})).await;
-    let pgbouncer = Pgbouncer::start(&PgbouncerOptions::default()).await;
-    let router = Router::start(&cluster, &section(&pgbouncer, 30));
+async fn a_crash_of_the_primary(test: &mut NetworkTest) -> Expected {
+    let cluster = &test.cluster;
+    create_table(cluster).await;
+    configure(cluster, json!({"primary_start_timeout": 0})).await;
+    let pgbouncer = start().await;
+    let router = Router::start(cluster, &section(&pgbouncer, 30));
     wait::until("the first session", || sql::value(pgbouncer.port, "SELECT 1"))
         .await
         .unwrap_or_else(|why| panic!("{why}\n{}", router.log()));
@@ -108,22 +123,31 @@ async fn a_crash_of_the_primary() {
     clients.write_after(timeline).await;
     has_paused(&pgbouncer, &router, &[]).await;
     clients.stop().await;
+    Expected::NEW_LEADER
 }
 
 /// No client sees an error in a major upgrade, without any setting in the cluster.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_major_upgrade_without_an_error() {
-    let cluster = cluster(json!({"synchronous_mode": true})).await;
-    let pgbouncer = Pgbouncer::start(&PgbouncerOptions::default()).await;
-    let router = Router::start(&cluster, &section(&pgbouncer, 100));
+    let cluster =
+        &Cluster::start(ClusterOptions::new(Agent::Hathi, Store::Raft, crate::hathi())).await;
+    settled(cluster, cluster.healthy().await).await;
+    create_table(cluster).await;
+    let pgbouncer = start().await;
+    let router = Router::start(cluster, &section(&pgbouncer, 100));
     wait::until("the first session", || sql::value(pgbouncer.port, "SELECT 1"))
         .await
         .unwrap_or_else(|why| panic!("{why}\n{}", router.log()));
     let clients = Clients::start(pgbouncer.port, 5);
     clients.write_after(0).await;
-    crate::blackbox::upgrade::upgrade(&cluster, 17, "").await;
+    crate::blackbox::upgrade::upgrade(cluster, 17, "").await;
     clients.write_after(0).await;
     let errors = clients.stop().await;
     assert!(errors.is_empty(), "{errors:?}\n{}\n{}", router.log(), cluster.report());
     has_paused(&pgbouncer, &router, &[]).await;
+}
+
+steps! {
+    quick: switchovers_without_an_error;
+    full: the_router_fails_during_a_pause, a_crash_of_the_primary;
 }
