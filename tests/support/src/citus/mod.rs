@@ -166,8 +166,8 @@ impl Formation {
         if behind.is_empty() { Ok(()) } else { Err(format!("groups {behind:?} are out of sync")) }
     }
 
-    /// Checks that the standbys of a group are in its quorum, and that fast failover is armed if it is on. Returns the
-    /// leader.
+    /// Checks that the standbys of a group are in its quorum, and that fast failover is armed if it is on and the group
+    /// is not paused. Returns the leader.
     async fn looks_protected(&self, members: Range<usize>) -> Result<usize, String> {
         let leader = self.cluster.leader_among(members.clone()).await?;
         let view = self.cluster.get(leader, "/cluster").await?.json();
@@ -178,7 +178,7 @@ impl Formation {
             return Err(format!("/cluster shows {view}"));
         }
         let config = self.cluster.get(leader, "/config").await?.json();
-        if members.len() > 1 && config["fast_failover"] == "on" {
+        if members.len() > 1 && config["fast_failover"] == "on" && config["pause"] != true {
             for i in members {
                 if metric(&self.cluster, i, "hathi_fast_failover_armed", "").await? < 1.0 {
                     return Err(format!("{} is not armed", self.cluster.nodes[i].name));
