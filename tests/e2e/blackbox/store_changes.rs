@@ -125,7 +125,8 @@ async fn a_cluster_of_patroni_moves_from_etcd_v2_to_v3() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_node_moves_dies_and_is_removed() {
-    let mut cluster = Cluster::start(options(Store::Raft)).await;
+    // The certificates of `hathi init` lack the name to which the node moves.
+    let mut cluster = Cluster::start(options(Store::Raft).with_patronis_defaults()).await;
     let leader = ready(&cluster).await;
     let (moved, lost) = ((leader + 1) % 3, (leader + 2) % 3);
     let name = cluster.nodes[lost].name.clone();

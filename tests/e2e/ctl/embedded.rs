@@ -189,6 +189,5 @@ async fn a_login_works_through_a_tunnel() {
 }
 
 steps! {
-    quick: all_ways_lead_to_the_same_cluster, failures_are_not_taken_for_success;
-    full: all_ways_change_the_same_cluster;
+    full: all_ways_lead_to_the_same_cluster, all_ways_change_the_same_cluster, failures_are_not_taken_for_success;
 }

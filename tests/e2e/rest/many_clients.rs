@@ -130,5 +130,5 @@ async fn the_file_configures_the_server(test: &mut NetworkTest) -> Expected {
 }
 
 steps! {
-    quick: the_file_configures_the_server;
+    full: the_file_configures_the_server;
 }

@@ -148,6 +148,5 @@ async fn a_major_upgrade_without_an_error() {
 }
 
 steps! {
-    quick: switchovers_without_an_error;
-    full: the_router_fails_during_a_pause, a_crash_of_the_primary;
+    full: switchovers_without_an_error, the_router_fails_during_a_pause, a_crash_of_the_primary;
 }
