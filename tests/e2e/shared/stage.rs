@@ -19,6 +19,8 @@ pub struct Stage {
     /// The dynamic configuration and the nodes' files with which each step begins.
     config: Value,
     files: Vec<Value>,
+    /// The failovers in which each agent has taken part.
+    failovers: [usize; 3],
 }
 
 impl Stage {
@@ -44,15 +46,31 @@ impl Stage {
         test.cluster.wait("a verified backup", has_backup).await;
         audit::settle(&mut test).await;
         let files = test.cluster.nodes.iter().map(Node::file).collect();
-        Self { clients, config: config(&test).await, files, test }
+        Self { clients, config: config(&test).await, files, failovers: [0; 3], test }
     }
 
     pub async fn play(&mut self, step: &Step) {
+        self.end_series_of_failovers().await;
         self.test.cluster.forget_logs();
         let before = audit::Before::now(&self.test, &self.clients);
         let expected = (step.run)(&mut self.test).await;
         self.put_back().await;
         audit::audit(self, &before, &expected).await;
+    }
+
+    /// Restarts each agent that has seen two failovers. After a third one it would disarm the cluster for a ttl, and the
+    /// audit would wait for that.
+    async fn end_series_of_failovers(&mut self) {
+        for (node, count) in self.failovers.iter_mut().enumerate() {
+            *count +=
+                self.test.cluster.nodes[node].log_text().matches("before the leader race").count();
+            if *count >= 2 {
+                *count = 0;
+                self.test.cluster.kill_agent(node);
+                self.test.cluster.start_agent(node);
+                audit::settle(&mut self.test).await;
+            }
+        }
     }
 
     /// Undoes the step's cuts, its changes of the files and of the dynamic configuration, and its tables.
