@@ -13,6 +13,7 @@ mod archive_gap;
 mod asynchronous_commits;
 mod backup_tools;
 mod backups;
+mod book;
 mod citus;
 mod client_sessions;
 mod comparison;
@@ -72,7 +73,6 @@ mod watchdog;
 
 use hathi_test_support::fast_failover::looks_ready;
 use hathi_test_support::{Agent, Cluster, ClusterOptions, Store, Writers, check, yaml};
-use quick::book;
 use serde_json::{Value, json};
 use std::time::{Duration, Instant};
 
@@ -165,7 +165,6 @@ macro_rules! on_stores {
 #[path = "."]
 mod quick {
     mod bad_input;
-    pub mod book;
 
     on_stores! {
         raft = RAFT: guard::guard_stops_postgres_when_the_agent_is_frozen;
