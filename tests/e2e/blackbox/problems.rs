@@ -24,9 +24,8 @@ pub async fn two_nodes(dcs: Value) -> Cluster {
 }
 
 /// Nodes on etcd that have the file of a user of Patroni, of which none runs yet. No lag excludes a member.
-pub async fn prepare_with_patronis_defaults(nodes: usize, changes: Value) -> Cluster {
-    let mut dcs = json!({"maximum_lag_on_failover": 1_000_000_000});
-    hathi_test_support::yaml::merge(&mut dcs, &changes);
+pub async fn prepare_with_patronis_defaults(nodes: usize, mut dcs: Value) -> Cluster {
+    dcs["maximum_lag_on_failover"] = json!(1_000_000_000);
     let local = json!({"postgresql": {"basebackup": {"checkpoint": "fast"}}});
     let plain = options(Store::Etcd { members: 1 }).with_patronis_defaults();
     Cluster::prepare(ClusterOptions { nodes, dcs, local, ..plain }).await
