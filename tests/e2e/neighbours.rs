@@ -69,7 +69,7 @@ mod long {
     #[test]
     fn with_the_newest_haproxy() {
         let builds = ["haproxy-sid/usr/sbin/haproxy", "haproxy/usr/sbin/haproxy"];
-        run_tests(&HAPROXY, builds[0], &["through_haproxy::switchovers_are_told_at_once"]);
+        run_tests(&HAPROXY, builds[0], &["through_haproxy::alone::switchovers_are_told_at_once"]);
         run_tests(&HAPROXY, builds[1], &["route::through_haproxy::"]);
         let newest = builds.map(|it| version(&format!("{it} -v"))).join(", ");
         check_row("HAProxy", &version("/usr/sbin/haproxy -v"), &newest, "");

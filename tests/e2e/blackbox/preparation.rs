@@ -114,6 +114,5 @@ async fn the_only_standby_restarts_from_a_new_checkpoint() {
 }
 
 steps! {
-    quick: a_report_is_ended_before_the_cut;
-    full: a_refusal_names_the_backlog_and_changes_nothing;
+    full: a_report_is_ended_before_the_cut, a_refusal_names_the_backlog_and_changes_nothing;
 }
