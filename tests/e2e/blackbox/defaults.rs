@@ -36,64 +36,69 @@ async fn switch_to(cluster: &Cluster, old: usize, new: usize) {
     leads(cluster, new).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_bare_cluster_is_strict_and_keeps_the_slots_of_consumers() {
-    let mut cluster = prepare_with_patronis_defaults(3, bare()).await;
-    start(&mut cluster).await;
-    for setting in [
-        r#""synchronous_mode":"quorum""#,
-        r#""check_timeline":true"#,
-        r#""fast_failover":"on""#,
-        r#""synchronous_mode_strict":true"#,
-    ] {
-        key_has(&cluster, "config", setting).await;
-    }
-    cluster.wait("fast failover is armed", || looks_armed(&cluster)).await;
-    for create in [
-        "SELECT pg_create_logical_replication_slot('cdc', 'test_decoding')",
-        "SELECT pg_create_logical_replication_slot('pg_16390_sync_16385_1', 'test_decoding')",
-        "SELECT pg_create_physical_replication_slot('barman', true)",
-    ] {
-        execute(&cluster, 0, create).await;
-    }
-    mark(&cluster, 0, "second").await;
-    let (code, said) = cluster.run_ctl(0, "restart hathi-test node1 --force").await;
-    assert_eq!(code, 0, "{said}");
-    for standby in [1, 2] {
-        shows(&cluster, standby, SLOTS, "barman cdc").await;
-    }
-    shows(&cluster, 0, SLOTS, "barman cdc pg_16390_sync_16385_1").await;
+mod quick {
+    use super::*;
 
-    cluster.healthy().await;
-    key_has(&cluster, "sync", "node2,node3").await;
-    switch_to(&cluster, 0, 1).await;
-    assert_eq!(value(&cluster, 1, CHANGES).await, "1");
-    shows(&cluster, 0, SLOTS, "barman cdc").await;
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_bare_cluster_is_strict_and_keeps_the_slots_of_consumers() {
+        let mut cluster = prepare_with_patronis_defaults(3, bare()).await;
+        start(&mut cluster).await;
+        for setting in [
+            r#""synchronous_mode":"quorum""#,
+            r#""check_timeline":true"#,
+            r#""fast_failover":"on""#,
+            r#""synchronous_mode_strict":true"#,
+        ] {
+            key_has(&cluster, "config", setting).await;
+        }
+        cluster.wait("fast failover is armed", || looks_armed(&cluster)).await;
+        for create in [
+            "SELECT pg_create_logical_replication_slot('cdc', 'test_decoding')",
+            "SELECT pg_create_logical_replication_slot('pg_16390_sync_16385_1', 'test_decoding')",
+            "SELECT pg_create_physical_replication_slot('barman', true)",
+        ] {
+            execute(&cluster, 0, create).await;
+        }
+        mark(&cluster, 0, "second").await;
+        let (code, said) = cluster.run_ctl(0, "restart hathi-test node1 --force").await;
+        assert_eq!(code, 0, "{said}");
+        for standby in [1, 2] {
+            shows(&cluster, standby, SLOTS, "barman cdc").await;
+        }
+        shows(&cluster, 0, SLOTS, "barman cdc pg_16390_sync_16385_1").await;
 
-    for _ in 0..3 {
-        execute(&cluster, 1, "CREATE TABLE t (); DROP TABLE t; SELECT pg_switch_wal()").await;
-    }
-    reports(&cluster, 1, "slot", "keep much WAL: barman").await;
-    let started = value(&cluster, 2, STARTED).await;
-    cluster.stop_agent(0).await;
-    execute(
-        &cluster,
-        1,
-        "SELECT pg_drop_replication_slot(it) FROM unnest('{cdc,barman}'::name[]) it",
-    )
-    .await;
-    shows(&cluster, 2, SLOTS, "").await;
-    // This member was away when the owner dropped them.
-    cluster.start_agent(0);
-    for i in 0..3 {
-        shows(&cluster, i, SLOTS, "").await;
-    }
-    has_no_problem(&cluster, 1).await;
-    assert_eq!(value(&cluster, 2, STARTED).await, started);
+        cluster.healthy().await;
+        key_has(&cluster, "sync", "node2,node3").await;
+        switch_to(&cluster, 0, 1).await;
+        assert_eq!(value(&cluster, 1, CHANGES).await, "1");
+        shows(&cluster, 0, SLOTS, "barman cdc").await;
 
-    // The value that the leader has set becomes the operator's.
-    let (_, said) = cluster.run_ctl(1, "edit-config --force -s synchronous_mode_strict=true").await;
-    assert!(said.contains("-automatic_strict_mode: true"), "{said}");
+        for _ in 0..3 {
+            execute(&cluster, 1, "CREATE TABLE t (); DROP TABLE t; SELECT pg_switch_wal()").await;
+        }
+        reports(&cluster, 1, "slot", "keep much WAL: barman").await;
+        let started = value(&cluster, 2, STARTED).await;
+        cluster.stop_agent(0).await;
+        execute(
+            &cluster,
+            1,
+            "SELECT pg_drop_replication_slot(it) FROM unnest('{cdc,barman}'::name[]) it",
+        )
+        .await;
+        shows(&cluster, 2, SLOTS, "").await;
+        // This member was away when the owner dropped them.
+        cluster.start_agent(0);
+        for i in 0..3 {
+            shows(&cluster, i, SLOTS, "").await;
+        }
+        has_no_problem(&cluster, 1).await;
+        assert_eq!(value(&cluster, 2, STARTED).await, started);
+
+        // The value that the leader has set becomes the operator's.
+        let (_, said) =
+            cluster.run_ctl(1, "edit-config --force -s synchronous_mode_strict=true").await;
+        assert!(said.contains("-automatic_strict_mode: true"), "{said}");
+    }
 }
 
 /// In a pause the leader does not change `slots` until it hands over.

@@ -155,22 +155,26 @@ async fn the_standby_takes_over(cluster: &Cluster) {
     }
 }
 
-/// The DCS has not heard of the last commit, so only the standby can tell that the primary has lost it.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_primary_from_a_snapshot_gives_up_its_lock() {
-    let mut cluster = with_lasting_lock(json!({})).await;
-    start_synchronous(&mut cluster).await;
-    let snapshot = Snapshot::with_paused_agent(&cluster, 0);
-    mark(&cluster, 0, "newer").await;
-    has_marks(&cluster, 1, "first newer").await;
+mod quick {
+    use super::*;
 
-    power_off(&mut cluster, 0).await;
-    snapshot.restore();
-    let canary = leave_canary(&cluster, 0);
-    cluster.start_agent(0);
-    cluster.logged(0, "released leader key: ").await;
-    the_standby_takes_over(&cluster).await;
-    assert!(canary.exists(), "its data were replaced\n{}", cluster.report());
+    /// The DCS has not heard of the last commit, so only the standby can tell that the primary has lost it.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_primary_from_a_snapshot_gives_up_its_lock() {
+        let mut cluster = with_lasting_lock(json!({})).await;
+        start_synchronous(&mut cluster).await;
+        let snapshot = Snapshot::with_paused_agent(&cluster, 0);
+        mark(&cluster, 0, "newer").await;
+        has_marks(&cluster, 1, "first newer").await;
+
+        power_off(&mut cluster, 0).await;
+        snapshot.restore();
+        let canary = leave_canary(&cluster, 0);
+        cluster.start_agent(0);
+        cluster.logged(0, "released leader key: ").await;
+        the_standby_takes_over(&cluster).await;
+        assert!(canary.exists(), "its data were replaced\n{}", cluster.report());
+    }
 }
 
 /// To the agent this looks like a crash, after which a primary starts in place.

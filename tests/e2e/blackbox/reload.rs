@@ -277,6 +277,7 @@ async fn pg_hosts_gives_the_certificate_on_19() {
 }
 
 steps! {
-    full: the_rest_api_moves_or_stays, a_reload_always_reaches_postgresql,
+    quick: the_rest_api_moves_or_stays;
+    full: a_reload_always_reaches_postgresql,
         an_unreadable_value_is_not_reloaded, a_client_has_a_moment_before_the_reload;
 }
