@@ -15,16 +15,19 @@ use std::fs;
 use std::time::Instant;
 
 /// No member admits the user for pg_rewind. After a switchover the former primary and the other standby both follow.
-async fn the_replication_login_is_enough_to_follow(test: &mut NetworkTest) -> Expected {
-    let (cluster, old, new) = (&test.cluster, test.primary, test.replica());
-    for i in 0..3 {
-        reject(cluster, i, "all rewind_user");
-        cluster.logged(i, "configuration reloaded").await;
+/// This is no step, because the check of the consumers' slots before a switchover needs that user.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_replication_login_is_enough_to_follow() {
+    let mut cluster = prepare(3, json!({})).await;
+    (0..3).for_each(|i| reject(&cluster, i, "all rewind_user"));
+    start_synchronous(&mut cluster).await;
+    let order = json!({"leader": "node1", "candidate": "node3"});
+    cluster.switch_over(0, order).await;
+    assert_eq!(cluster.healthy().await, 2, "{}", cluster.report());
+    mark(&cluster, 2, "later").await;
+    for i in [0, 1] {
+        has_marks(&cluster, i, "first later").await;
     }
-    let order = json!({"leader": cluster.nodes[old].name, "candidate": cluster.nodes[new].name});
-    cluster.switch_over(old, order).await;
-    test.led_by(new).await;
-    Expected::NEW_LEADER
 }
 
 /// As after Pigsty's restore: the standbys' data are a backup without WAL, and no `restore_command` is configured.
@@ -221,6 +224,5 @@ async fn a_delayed_standby_is_healthy_after_a_switchover() {
 }
 
 steps! {
-    full: the_replication_login_is_enough_to_follow,
-        a_reader_does_not_keep_a_standby_from_the_new_leader;
+    full: a_reader_does_not_keep_a_standby_from_the_new_leader;
 }
