@@ -9,6 +9,13 @@ use rustix::process::Signal;
 use serde_json::json;
 use std::time::Duration;
 
+/// Runs a command once.
+async fn run(cluster: &Cluster, words: &str, status: i32, text: &str) {
+    let (code, said) = cluster.run_ctl(0, words).await;
+    assert!(code == status && said.contains(text), "{words}: {said}");
+}
+
+/// Waits until a command that changes nothing has this outcome.
 async fn says(cluster: &Cluster, words: &str, status: i32, text: &str) -> String {
     let probe = || async {
         let (code, said) = cluster.run_ctl(0, words).await;
@@ -17,43 +24,11 @@ async fn says(cluster: &Cluster, words: &str, status: i32, text: &str) -> String
     cluster.wait(text, probe).await
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_command_leads_from_patronis_defaults_to_fast_failover() {
-    let of_autobase = json!({
-        "master_start_timeout": 300, "synchronous_mode": false, "synchronous_mode_strict": false,
-        "synchronous_node_count": 1,
-    });
-    let mut cluster = prepare(3, of_autobase).await;
-    start(&mut cluster).await;
-    let forget = "edit-config --force -s automatic_node_count=null -s check_timeline=null -s fast_failover=null";
-    says(&cluster, forget, 0, "").await;
-    says(&cluster, "list", 0, "a hung one for 300 s").await;
-    let said = says(&cluster, "health", 0, "To shorten that").await;
-    let advised = said.split('`').find_map(|it| it.strip_prefix("hathi ctl use-")).expect("advice");
-    let command = format!("use-{advised} --force");
-
-    says(&cluster, "pause --wait", 0, "").await;
-    says(&cluster, &command, 1, "the cluster is paused").await;
-    says(&cluster, "resume --wait", 0, "").await;
-    let (code, said) = cluster.run_ctl(0, &command).await;
-    let lines = ["-master_start_timeout: 300", "Each commit will wait", "Success", "for 1 s"];
-    assert!(code == 0 && lines.iter().all(|it| said.contains(it)), "{said}");
-    says(&cluster, "use-defaults", 0, "has the defaults already").await;
-    says(&cluster, "show-config", 0, "synchronous_mode_strict: true").await;
-    assert!(!says(&cluster, "list", 0, "on, armed").await.contains("To shorten"));
-
-    mark(&cluster, 0, "second").await;
-    cluster.nodes[0].server_processes(&[""]).into_iter().for_each(pause_pid);
-    let successor = cluster.another_leader(0).await;
-    has_marks(&cluster, successor, "first second").await;
-}
-
 /// The embedded store cannot give the lock to the standby without the primary's vote.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_primary_of_two_serves_while_the_other_agent_is_away() {
     let mut options = options(Store::Raft);
     options.nodes = 2;
-    options.dcs = json!({"synchronous_mode": "quorum"});
     let cluster = Cluster::start(options).await;
     let primary = cluster.wait("fast failover", || looks_armed(&cluster)).await;
     cluster.signal_agent(1 - primary, Signal::STOP);
@@ -64,4 +39,40 @@ async fn the_primary_of_two_serves_while_the_other_agent_is_away() {
     }
     cluster.signal_agent(1 - primary, Signal::CONT);
     assert_eq!(cluster.healthy().await, primary);
+}
+
+mod quick {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn one_command_leads_from_patronis_defaults_to_fast_failover() {
+        let of_autobase = json!({
+            "master_start_timeout": 300, "synchronous_mode": false, "synchronous_mode_strict": false,
+            "synchronous_node_count": 1,
+        });
+        let mut cluster = prepare(3, of_autobase).await;
+        start(&mut cluster).await;
+        let forget = "edit-config --force -s automatic_node_count=null -s check_timeline=null -s fast_failover=null";
+        run(&cluster, forget, 0, "").await;
+        says(&cluster, "list", 0, "a hung one for 300 s").await;
+        let said = says(&cluster, "health", 0, "To shorten that").await;
+        let advised =
+            said.split('`').find_map(|it| it.strip_prefix("hathi ctl use-")).expect("advice");
+        let command = format!("use-{advised} --force");
+
+        run(&cluster, "pause --wait", 0, "").await;
+        run(&cluster, &command, 1, "the cluster is paused").await;
+        run(&cluster, "resume --wait", 0, "").await;
+        let (code, said) = cluster.run_ctl(0, &command).await;
+        let lines = ["-master_start_timeout: 300", "Each commit will wait", "Success", "for 1 s"];
+        assert!(code == 0 && lines.iter().all(|it| said.contains(it)), "{said}");
+        run(&cluster, "use-defaults", 0, "has the defaults already").await;
+        says(&cluster, "show-config", 0, "synchronous_mode_strict: true").await;
+        assert!(!says(&cluster, "list", 0, "on, armed").await.contains("To shorten"));
+
+        mark(&cluster, 0, "second").await;
+        cluster.nodes[0].server_processes(&[""]).into_iter().for_each(pause_pid);
+        let successor = cluster.another_leader(0).await;
+        has_marks(&cluster, successor, "first second").await;
+    }
 }

@@ -5,9 +5,10 @@ use super::fast_failover::outlives_its_primary;
 use super::network_test::{NetworkTest, options};
 use super::on_machines;
 use crate::shared::{Expected, steps};
+use hathi_test_support::wait::PATIENCE;
 use hathi_test_support::{Cluster, ClusterOptions, Store, sql};
 use serde_json::json;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 /// The client on the unplugged machine goes on writing, and gets no acknowledgement for a row that the successor lacks.
 async fn an_unplugged_primary_costs_no_row(test: &mut NetworkTest) -> Expected {
@@ -96,6 +97,25 @@ fn joins_and_removals_adjust_the_node_count() {
         let (code, said) = test.cluster.run_ctl(test.primary, "dcs remove --force witness1").await;
         assert_eq!(code, 0, "{said}");
         commits_wait_for(&test, 1).await;
+        test.end(&[]).await;
+    });
+}
+
+/// The standby takes the embedded store with it, so it can neither replace the primary nor be given up.
+#[test]
+fn the_primary_of_two_keeps_its_sessions_through_a_cut() {
+    on_machines(2, |network| async move {
+        let test = NetworkTest::start(network, json!({})).await;
+        let primary = test.cluster.nodes[test.primary].pg();
+        let session = sql::connect(primary, PATIENCE).await.expect("a session");
+        test.network.unplug(test.replica());
+        // Longer than each limit of fast failover, and shorter than the lease.
+        tokio::time::sleep(Duration::from_secs(7)).await;
+        test.network.plug(test.replica());
+        assert_eq!(test.writes(Instant::now()).await, test.primary, "{}", test.cluster.report());
+        assert_eq!(test.ready().await, test.primary, "{}", test.cluster.report());
+        let is_open = session.rows("SELECT", PATIENCE).await;
+        assert!(is_open.is_ok(), "{is_open:?}\n{}", test.cluster.report());
         test.end(&[]).await;
     });
 }
