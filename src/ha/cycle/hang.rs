@@ -7,6 +7,7 @@ use crate::context::{Cycle, OBSERVATION_LIMIT_MS};
 use crate::decision::{Decision, DemotionCause};
 use crate::freshness;
 use crate::loop_state::RunningTask;
+use crate::rules::hang::limit_ms;
 use crate::switchover::{on_leader, request};
 use crate::task::demotion::FAILOVER_STEP_MS;
 use crate::task::stop::immediate_stop;
@@ -17,16 +18,6 @@ use hathi_model::ports::Ports;
 use hathi_model::rule::Rule;
 use hathi_model::task::TaskKind;
 use hathi_model::testing::mutation::{Mutation, is_mutated};
-
-/// The silence after which a server counts as crashed, in milliseconds. A machine that stands still as a whole keeps
-/// its lock for a ttl, so its server alone gets no less.
-pub fn limit_ms(settings: &HaSettings) -> u64 {
-    let configured = u64::from(settings.primary_start_timeout) * 1000;
-    if is_mutated(Mutation::HangIgnoresTheTtl) {
-        return configured.max(1);
-    }
-    configured.max(settings.timing.ttl_ms())
-}
 
 fn is_hung(settings: &HaSettings, hang: HangStatus) -> bool {
     !settings.pause

@@ -13,6 +13,7 @@ pub mod eligibility;
 pub mod failback;
 pub mod failover_slots;
 pub mod fencing;
+pub mod hang;
 pub mod lasting_slots;
 pub mod leader_trace;
 pub mod lineage;

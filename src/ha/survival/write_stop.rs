@@ -2,7 +2,7 @@
 
 use super::cluster::{Cluster, stored_settings};
 use super::outcome::Forecast;
-use crate::cycle::hang;
+use crate::rules::hang;
 use hathi_dcs::{ClusterView, Timing};
 use hathi_model::fast_failover::{ROUNDS, STALL_ROUNDS, check_armed, stall_limit_ms};
 

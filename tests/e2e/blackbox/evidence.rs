@@ -113,6 +113,6 @@ async fn a_replay_that_hangs_is_a_problem(test: &mut NetworkTest) -> Expected {
 }
 
 steps! {
-    quick: a_damaged_page_counts_until_the_data_are_replaced;
-    full: a_value_that_is_not_in_force_is_a_problem, an_open_stream_proves_no_login, a_replay_that_hangs_is_a_problem;
+    full: a_damaged_page_counts_until_the_data_are_replaced,
+        a_value_that_is_not_in_force_is_a_problem, an_open_stream_proves_no_login, a_replay_that_hangs_is_a_problem;
 }

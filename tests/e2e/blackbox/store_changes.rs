@@ -308,67 +308,63 @@ async fn the_leader_tells_what_etcd_does_not() {
     says(&cluster, leader, "health", 0, "is healthy").await;
 }
 
-mod quick {
-    use super::*;
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn a_cluster_moves_to_etcd_and_back() {
+    let cluster = Cluster::start(options(Store::Raft)).await;
+    let etcd = Etcd::start(EtcdVersion::V35, 1).await;
+    ready(&cluster).await;
+    succeeds(&cluster, 0, "switchover --force").await;
+    let leader = ready(&cluster).await;
+    says(&cluster, 0, "health", 0, "is healthy").await;
+    let history = says(&cluster, 0, "history", 0, "| switchover").await;
+    succeeds(&cluster, 0, "edit-config --force -p work_mem=7MB").await;
+    let config = succeeds(&cluster, 0, "show-config").await;
+    let (before, writers) = (postmasters(&cluster), Writers::start(&cluster).await);
+    let began = Instant::now();
 
-    #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-    async fn a_cluster_moves_to_etcd_and_back() {
-        let cluster = Cluster::start(options(Store::Raft)).await;
-        let etcd = Etcd::start(EtcdVersion::V35, 1).await;
-        ready(&cluster).await;
-        succeeds(&cluster, 0, "switchover --force").await;
-        let leader = ready(&cluster).await;
-        says(&cluster, 0, "health", 0, "is healthy").await;
-        let history = says(&cluster, 0, "history", 0, "| switchover").await;
-        succeeds(&cluster, 0, "edit-config --force -p work_mem=7MB").await;
-        let config = succeeds(&cluster, 0, "show-config").await;
-        let (before, writers) = (postmasters(&cluster), Writers::start(&cluster).await);
-        let began = Instant::now();
+    let given_up =
+        format!("dcs move --force --progress-file given-up --to etcd3://{}", etcd.hosts());
+    interrupt_at(&cluster, 0, &given_up, "The cluster is paused").await;
+    succeeds(&cluster, 0, "resume --wait").await;
+    let (code, said) = cluster.run_ctl(0, &given_up).await;
+    assert!(code == 1 && said.contains("was resumed in the old store"), "{said}");
 
-        let given_up =
-            format!("dcs move --force --progress-file given-up --to etcd3://{}", etcd.hosts());
-        interrupt_at(&cluster, 0, &given_up, "The cluster is paused").await;
-        succeeds(&cluster, 0, "resume --wait").await;
-        let (code, said) = cluster.run_ctl(0, &given_up).await;
-        assert!(code == 1 && said.contains("was resumed in the old store"), "{said}");
+    let order = [(leader + 1) % 3, (leader + 2) % 3, leader];
+    move_to(
+        &cluster,
+        &format!("etcd3://{}", etcd.hosts()),
+        |_| json!({"etcd3": {"hosts": etcd.hosts()}}),
+        order,
+    )
+    .await;
+    assert!(succeeds(&cluster, 1, "dcs status").await.contains("etcd3"));
+    let (code, said) =
+        cluster.run_ctl(0, &format!("dcs move --force --to etcd3://{}", etcd.hosts())).await;
+    assert!(code == 1 && said.contains("runs in that store already"), "{said}");
 
-        let order = [(leader + 1) % 3, (leader + 2) % 3, leader];
-        move_to(
-            &cluster,
-            &format!("etcd3://{}", etcd.hosts()),
-            |_| json!({"etcd3": {"hosts": etcd.hosts()}}),
-            order,
-        )
-        .await;
-        assert!(succeeds(&cluster, 1, "dcs status").await.contains("etcd3"));
-        let (code, said) =
-            cluster.run_ctl(0, &format!("dcs move --force --to etcd3://{}", etcd.hosts())).await;
-        assert!(code == 1 && said.contains("runs in that store already"), "{said}");
+    let members: Vec<_> =
+        ports::free_ports(3).iter().map(|port| format!("127.0.0.1:{port}")).collect();
+    let raft = |i: usize| {
+        let data_dir = cluster.nodes[i].dir.join("new-raft");
+        json!({"raft": {"self_addr": members[i], "partner_addrs": members, "data_dir": data_dir, "password": "dummy"}})
+    };
+    move_to(
+        &cluster,
+        &format!("raft://:dummy@{}", members.join(",")),
+        raft,
+        [leader, order[0], order[1]],
+    )
+    .await;
 
-        let members: Vec<_> =
-            ports::free_ports(3).iter().map(|port| format!("127.0.0.1:{port}")).collect();
-        let raft = |i: usize| {
-            let data_dir = cluster.nodes[i].dir.join("new-raft");
-            json!({"raft": {"self_addr": members[i], "partner_addrs": members, "data_dir": data_dir, "password": "dummy"}})
-        };
-        move_to(
-            &cluster,
-            &format!("raft://:dummy@{}", members.join(",")),
-            raft,
-            [leader, order[0], order[1]],
-        )
-        .await;
-
-        assert_eq!(succeeds(&cluster, 2, "history").await, history);
-        assert_eq!(succeeds(&cluster, 2, "show-config").await, config);
-        assert_eq!(
-            (cluster.healthy().await, postmasters(&cluster)),
-            (leader, before),
-            "{}",
-            cluster.report()
-        );
-        let written = writers.stop().await;
-        check::never_interrupted(&cluster, &written, began);
-        check::verify(&cluster, &written, &[]).await;
-    }
+    assert_eq!(succeeds(&cluster, 2, "history").await, history);
+    assert_eq!(succeeds(&cluster, 2, "show-config").await, config);
+    assert_eq!(
+        (cluster.healthy().await, postmasters(&cluster)),
+        (leader, before),
+        "{}",
+        cluster.report()
+    );
+    let written = writers.stop().await;
+    check::never_interrupted(&cluster, &written, began);
+    check::verify(&cluster, &written, &[]).await;
 }

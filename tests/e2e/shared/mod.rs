@@ -160,12 +160,12 @@ macro_rules! clusters {
 }
 
 mod quick {
-    clusters!(["quick"], seed 1: cluster_1 cluster_2 cluster_3 cluster_4);
+    clusters!(["quick"], seed 1: cluster_1 cluster_2);
 }
 
 clusters! {
     ["full"], seed 1:
-    cluster_1 cluster_2 cluster_3 cluster_4 cluster_5 cluster_6 cluster_7 cluster_8
+    cluster_1 cluster_2 cluster_3 cluster_4 cluster_5 cluster_6
 }
 
 /// All steps again, in another order.

@@ -13,8 +13,12 @@ use tokio::net::TcpStream;
 use tokio_openssl::SslStream;
 use tokio_postgres::tls::{ChannelBinding, TlsConnect, TlsStream};
 
-static CONTEXT: LazyLock<SslContext> =
-    LazyLock::new(|| SslContext::builder(SslMethod::tls_client()).expect("OpenSSL").build());
+/// Offers PostgreSQL's default curve, which saves each of its handshakes a second attempt, and is cheap for the agents.
+static CONTEXT: LazyLock<SslContext> = LazyLock::new(|| {
+    let mut context = SslContext::builder(SslMethod::tls_client()).expect("OpenSSL");
+    context.set_groups_list("P-256").expect("a curve of each OpenSSL");
+    context.build()
+});
 
 /// An encrypted connection.
 pub struct Encrypted<S = TcpStream>(SslStream<S>);

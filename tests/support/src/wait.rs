@@ -36,6 +36,7 @@ where
 {
     let started = Instant::now();
     loop {
+        let asked = Instant::now();
         let seen = match tokio::time::timeout(limit, probe()).await {
             Ok(Ok(value)) => return Ok(value),
             Ok(Err(seen)) => seen,
@@ -44,7 +45,8 @@ where
         if started.elapsed() >= limit {
             return Err(format!("waited {limit:?} for: {what}; last seen: {seen}"));
         }
-        pause(started).await;
+        // A costly probe must leave the processors to what it waits for.
+        tokio::join!(pause(started), tokio::time::sleep((2 * asked.elapsed()).min(LONGEST_PAUSE)));
     }
 }
 

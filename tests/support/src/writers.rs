@@ -38,10 +38,15 @@ pub enum Pace {
 }
 
 impl Pace {
+    /// The shortest pause after an attempt without a row. Each refused login costs the server a process and a handshake.
+    fn pause_after_failure(self) -> Duration {
+        Duration::from_millis(if matches!(self, Self::Adaptive) { 50 } else { 10 })
+    }
+
     fn pause(self, since_change: Duration) -> Duration {
         match self {
             Self::Constant(pause) => pause,
-            Self::Adaptive if since_change < Duration::from_secs(2) => Duration::from_millis(5),
+            Self::Adaptive if since_change < Duration::from_secs(2) => Duration::from_millis(10),
             Self::Adaptive => Duration::from_millis(50),
         }
     }
@@ -258,8 +263,10 @@ async fn write_on(
         };
         let mut pause = pace.pause(changed.map(|at| at.elapsed()).unwrap_or_default());
         if attempt == Attempt::NoSession {
-            // Each refused login costs the server a process.
-            (session, pause) = (None, pause.max(Duration::from_millis(10)));
+            session = None;
+        }
+        if attempt != Attempt::Accepted {
+            pause = pause.max(pace.pause_after_failure());
         }
         tokio::time::sleep(pause).await;
     }
