@@ -121,10 +121,7 @@ impl SlotCopier {
     pub async fn restart_with_slots(&self, files: &SlotFiles) -> Result<(), PgError> {
         self.server.cancel.check()?;
         let settings = self.server.settings();
-        let recovery = match self.config_files.recovery() {
-            Some(recovery) => recovery,
-            None => self.config_files.recovery_on_disk(&settings),
-        };
+        let recovery = self.config_files.standby_recovery(&settings);
         let names: Vec<&str> = files.keys().map(String::as_str).collect();
         let names = names.join(", ");
         tracing::info!("PostgreSQL restarts, to have the logical slots of the leader: {names}");

@@ -16,7 +16,9 @@ fn advised_commands(member: &str) -> BTreeSet<String> {
         let mut problem = Problem::new(kind, "");
         complete(&mut problem, yaml::SCOPE, &member.into(), None);
         let found = problem.advice.split('`').filter_map(|it| it.strip_prefix("hathi ctl "));
-        commands.extend(found.map(|it| it.replace("NAME", member).replace("TIME", "03:00")));
+        commands.extend(
+            found.map(|it| it.replace("NAME", member).replace("TIME", "2020-01-01T00:00Z")),
+        );
     }
     commands
 }
@@ -42,7 +44,7 @@ async fn each_advised_command_runs(test: &mut NetworkTest) -> Expected {
         let expected = match words.split(' ').next() {
             Some("accept-loss") => "is no logical slot",
             Some("backup") => "backup",
-            Some("restore") => "cannot take part in the restore",
+            Some("restore") => "can restore no time before",
             _ => "Aborted!",
         };
         assert!(code == 0 || code == 1 && said.contains(expected), "{words}: {code}: {said}");

@@ -191,7 +191,9 @@ async fn a_reader_does_not_keep_a_standby_from_the_new_leader(test: &mut Network
     shows(cluster, new, "SELECT to_regclass('report') IS NULL", "t").await;
 
     let postmaster = cluster.nodes[held].postmaster();
-    test.ready().await;
+    // A member that may not lead confirms no commit while another one does.
+    let names = format!("ANY 1 ({})", cluster.nodes[new].name);
+    shows(cluster, old, "SHOW synchronous_standby_names", &names).await;
     test.cluster.power_off(old);
     assert_eq!(test.another_writes(old, Instant::now()).await.0, new);
     test.streams(held, new).await;

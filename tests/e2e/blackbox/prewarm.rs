@@ -38,7 +38,12 @@ async fn the_new_primary_has_the_pages_of_the_old_one(test: &mut NetworkTest) ->
     }
     assert_eq!(sql::value(candidate, BUFFERED).await.expect("a count"), "0");
 
-    let pages = sql::value(primary, "SELECT \"My tools\".pg_prewarm('hot')").await.expect("pages");
+    sql::query(primary, "SELECT \"My tools\".pg_prewarm('hot')")
+        .await
+        .expect("the table is loaded");
+    // The primary's file may end with empty pages, which no standby has.
+    let with_rows = "SELECT count(DISTINCT (ctid::text::point)[0]) FROM hot";
+    let pages = sql::value(primary, with_rows).await.expect("a count");
     switch_over(test, old, new).await;
     assert_eq!(sql::value(candidate, BUFFERED).await.expect("a count"), pages);
     assert!(!test.cluster.nodes[old].data().join("autoprewarm.blocks").exists());

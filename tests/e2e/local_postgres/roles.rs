@@ -128,3 +128,19 @@ async fn passwords_change_without_a_refused_login() {
     beta.pg.start(StartMode::AsStandby(Some(alpha.upstream())), soon()).await.unwrap();
     eventually("it streams again", async || !receiver().is_empty()).await;
 }
+
+/// The next agent has written no recovery settings, and may not have seen the server yet. (INV-19)
+#[tokio::test(flavor = "multi_thread")]
+async fn a_standby_of_an_earlier_agent_stays_one_when_it_gets_slots() {
+    let (_alpha, beta) = Node::pair().await;
+    for has_observed in [true, false] {
+        let (next, before) = (beta.another_agent(), beta.postmaster_pid());
+        if has_observed {
+            next.observe().await;
+        }
+        next.pg.write_logical_slots(&Default::default()).await.unwrap();
+        assert_ne!(beta.postmaster_pid(), before, "{has_observed}");
+        assert!(beta.data().join("standby.signal").exists(), "{has_observed}");
+        next.streams().await;
+    }
+}

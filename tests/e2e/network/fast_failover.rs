@@ -214,7 +214,8 @@ async fn lesser_faults_move_nothing(test: &mut NetworkTest) -> Expected {
     test.cluster.start_agent(primary);
     before.assert_unmoved(test, "a killed agent").await;
 
-    let from_standbys = test.network.isolation(primary, Traffic::Port(REST_PORT));
+    let from_standby = |standby| pair(primary, standby, Traffic::Port(REST_PORT));
+    let from_standbys = [replica, test.other_replica()].map(from_standby).concat();
     for (fault, cuts) in [
         ("one cut link", pair(primary, replica, Traffic::All)),
         ("a cut from the agents of both standbys", from_standbys),

@@ -121,7 +121,8 @@ async fn the_file_configures_the_server(test: &mut NetworkTest) -> Expected {
     let taken = patch(json!({"maximum_lag_on_failover": 2_097_152})).await;
     assert_eq!((taken.status, taken.warnings), (200, Vec::new()));
     let started = Instant::now();
-    let mut silent = TcpStream::connect(cluster.nodes[node].rest()).await.expect("it listens");
+    let stream = TcpStream::connect(cluster.nodes[node].rest()).await.expect("it listens");
+    let mut silent = hathi_test_support::tls::encrypt(stream).await.expect("a handshake");
     let mut sink = tokio::io::sink();
     let ended = tokio::io::copy(&mut silent, &mut sink);
     let ended = tokio::time::timeout(wait::PATIENCE, ended).await;

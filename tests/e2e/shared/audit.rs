@@ -212,6 +212,9 @@ fn compare_leaders(test: &NetworkTest, listed: &[Value], rows: &[Accepted]) -> R
     let named = Vec::from_iter(listed.iter().filter_map(|entry| entry["new_leader"].as_str()));
     let text = json!(listed).to_string();
     assert!(!text.contains("lease had ended"), "{text}\n{}", test.cluster.report());
-    let is_right = named == seen && listed.iter().all(|entry| entry["commits_lost"] != true);
+    // No election proves that the candidate of an operator's failover has every commit.
+    let fears_loss =
+        |it: &Value| it["commits_lost"] == true && it["why"] != "failover by an operator";
+    let is_right = named == seen && !listed.iter().any(fears_loss);
     if is_right { Ok(()) } else { Err(format!("{seen:?} took over without a loss: {text}")) }
 }

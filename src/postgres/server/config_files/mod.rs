@@ -184,15 +184,30 @@ impl ConfigFiles {
     }
 
     /// Returns the recovery settings of a server that ran before this agent started; they stay as they are.
-    pub fn recovery_on_disk(&self, settings: &PostgresSettings) -> RecoverySettings {
+    fn recovery_on_disk(&self, settings: &PostgresSettings) -> RecoverySettings {
         if self.monitor.last_known().is_primary != Some(false) {
             return RecoverySettings::Primary;
         }
+        RecoverySettings::Explicit(self.given_recovery(settings))
+    }
+
+    /// Returns the recovery settings for the restart of a standby. They keep it a standby, whoever has started it.
+    pub fn standby_recovery(&self, settings: &PostgresSettings) -> RecoverySettings {
+        if let Some(recovery @ RecoverySettings::Standby(_)) = self.recovery() {
+            return recovery;
+        }
+        let mut given = self.given_recovery(settings);
+        // Without this the recovery would end with the local WAL, and the server would be a second primary.
+        given.insert("standby_mode".to_owned(), "on".to_owned());
+        RecoverySettings::Explicit(given)
+    }
+
+    fn given_recovery(&self, settings: &PostgresSettings) -> BTreeMap<String, String> {
         let text = |path: &Path| file_bytes::read_lossy(path).unwrap_or_default();
         let auto_conf = text(&settings.data_dir.join("postgresql.auto.conf"));
         let mut given = given_recovery(&text(&settings.config_file()), &auto_conf);
         self.align_restore_command(settings, &mut given);
-        RecoverySettings::Explicit(given)
+        given
     }
 
     /// Sends SIGHUP and runs the callback.
