@@ -430,24 +430,24 @@ async fn s3_with_debians_pgbackrest() {
     machines.refuses(4, "hathi ctl backup --verify", "cannot be read").await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn s3_with_debians_barman() {
-    let machines = live_on_s3("barman", false).await;
-    machines.run(4, "hathi ctl backup").await;
-    let segment = machines.archive_row(4).await;
-    machines.archive_row(4).await;
-    let script = format!(
-        "import boto3\ns3 = boto3.client('s3', endpoint_url='https://s3.test:9000')\n\
-         s3.put_object(Bucket='bucket', Key='pg/main-15/wals/{segment:.16}/{segment}.gz', Body=b'damage')\n"
-    );
-    machines.write(4, "/tmp/damage.py", &script).await;
-    machines.run(4, "su - postgres -c '/usr/bin/python3 /tmp/damage.py'").await;
-    machines.refuses(4, VERIFY, "cannot be fetched or is damaged").await;
-    assert!(machines.run(4, LIST).await.contains(&format!("has {segment}, which a verification")));
-}
-
 mod long {
     use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn s3_with_debians_barman() {
+        let machines = live_on_s3("barman", false).await;
+        machines.run(4, "hathi ctl backup").await;
+        let segment = machines.archive_row(4).await;
+        machines.archive_row(4).await;
+        let script = format!(
+            "import boto3\ns3 = boto3.client('s3', endpoint_url='https://s3.test:9000')\n\
+             s3.put_object(Bucket='bucket', Key='pg/main-15/wals/{segment:.16}/{segment}.gz', Body=b'damage')\n"
+        );
+        machines.write(4, "/tmp/damage.py", &script).await;
+        machines.run(4, "su - postgres -c '/usr/bin/python3 /tmp/damage.py'").await;
+        machines.refuses(4, VERIFY, "cannot be fetched or is damaged").await;
+        assert!(machines.run(4, LIST).await.contains(&format!("has {segment}, which a verification")));
+    }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn s3_with_the_newest_pgbackrest() {
