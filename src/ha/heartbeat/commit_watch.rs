@@ -113,7 +113,10 @@ pub fn find_planned_stop(state: &LoopState) -> Option<PlannedStop> {
     let ends_outage =
         |kind| matches!(kind, TaskKind::StartAsPrimary | TaskKind::SingleUser | TaskKind::Promote);
     let has_task = state.task.is_some_and(|task| !ends_outage(task.kind));
-    (has_task || state.recovery.start_timeout_ms.is_some()).then_some(PlannedStop::Task)
+    // After a failed restore the leader has its lock before its server. A failover would empty the unlogged tables.
+    let is_returning = state.restore.undo.is_some();
+    (has_task || is_returning || state.recovery.start_timeout_ms.is_some())
+        .then_some(PlannedStop::Task)
 }
 
 /// Returns the position up to which commits are confirmed; `None`: too few of the standbys are connected.

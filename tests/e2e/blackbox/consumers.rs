@@ -117,7 +117,8 @@ async fn a_subscription_is_carried_over_a_major_upgrade() {
 /// The standby has the failover slot at the moment of the success, and both directions go on.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_major_upgrade_waits_for_the_failover_slot_from_18_to_19() {
-    let mut options = logical(2).postgresql(18);
+    // Commits need one standby besides the one that is held back.
+    let mut options = logical(3).postgresql(18);
     let parameters = json!({"hot_standby_feedback": "on", "sync_replication_slots": "on"});
     yaml::merge(&mut options.dcs, &json!({"postgresql": {"parameters": parameters}}));
     let cluster = Cluster::start(options).await;
@@ -129,7 +130,7 @@ async fn a_major_upgrade_waits_for_the_failover_slot_from_18_to_19() {
     own.run("INSERT INTO orders VALUES (1)").await;
     other.run("INSERT INTO prices VALUES (1)").await;
     own.has_rows("prices", "1").await;
-    let standby = &cluster.nodes[1 - own.node];
+    let standby = &cluster.nodes[(own.node + 1) % 3];
     let copies = "SELECT 1 FROM pg_replication_slots WHERE slot_name = 'orders' AND NOT temporary";
     let has_copy = || async {
         own.run("SELECT pg_log_standby_snapshot()").await;
@@ -143,7 +144,7 @@ async fn a_major_upgrade_waits_for_the_failover_slot_from_18_to_19() {
     own.run("ALTER SUBSCRIPTION prices DISABLE").await;
     other.run("INSERT INTO prices VALUES (2)").await;
     let printed = upgrade(&cluster, 19, "").await;
-    assert_eq!(execute(&cluster, 1 - own.node, copies).await, "1");
+    assert_eq!(execute(&cluster, (own.node + 1) % 3, copies).await, "1");
     assert_has(
         &printed,
         &["failover slot orders", "is kept", "prices in the database postgres stays disabled"],

@@ -143,6 +143,7 @@ async fn a_slot_that_a_failover_loses_is_reported_and_then_forgotten() {
     key_has(&cluster, "config", "found_on_timeline").await;
     lose(&mut cluster, &[0]).await;
     cluster.start_agent(1);
+    key_has(&cluster, "members/node2", "running").await;
     // The primary has gone on alone, so this standby leads only by order.
     fail_over_to(&cluster, 1).await;
     reports(&cluster, 1, "slot_lost", "slots cdc are lost").await;

@@ -2,6 +2,7 @@
 //! member accepts writes for as long as the stop lasts. The wait is limited, and the reason is reported.
 
 use super::{keeps_every_row, options, start_writers};
+use hathi_test_support::fast_failover::looks_ready;
 use hathi_test_support::{Cluster, Store, sql};
 use serde_json::json;
 use std::path::Path;
@@ -28,8 +29,12 @@ impl Drop for Frozen {
 /// A reader of logical changes that has stopped reading.
 async fn stuck_reader(cluster: &Cluster, i: usize) -> Frozen {
     let node = &cluster.nodes[i];
-    let slot = "SELECT pg_create_logical_replication_slot('cdc', 'test_decoding')";
-    sql::query(node.pg(), slot).await.expect("a slot");
+    // The standbys restart for their copies, which must be over before one of them is frozen.
+    let has_slot = "SELECT 1 FROM pg_replication_slots WHERE slot_name = 'cdc'";
+    for member in &cluster.nodes {
+        cluster.wait("the slot", || sql::value(member.pg(), has_slot)).await;
+    }
+    cluster.wait("standbys that may take over", || looks_ready(cluster)).await;
     let program = format!("{}/pg_recvlogical", hathi_test_support::yaml::bin_dir());
     let reader = Command::new(program)
         .args(["-U", "postgres", "-d", "postgres", "--slot", "cdc", "--start", "-f", "-"])
@@ -83,6 +88,7 @@ async fn hanging_processes_do_not_delay_a_planned_stop() {
     }});
     // Neither the frozen standby nor the old primary can confirm the commits of the successor.
     options.dcs["synchronous_mode_strict"] = json!(false);
+    options.dcs["slots"] = json!({"cdc": {"database": "postgres", "plugin": "test_decoding"}});
     options.local = json!({"postgresql": {"callbacks": {
         "on_start": script, "on_stop": script, "on_role_change": script
     }}});

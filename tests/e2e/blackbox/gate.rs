@@ -55,6 +55,8 @@ async fn is_published(cluster: &Cluster, pointer: &str) {
 pub async fn fail_over_to(cluster: &Cluster, i: usize) {
     let name = &cluster.nodes[i].name;
     key_has(cluster, &format!("members/{name}"), "api_url").await;
+    // The record may be that of the member's previous agent.
+    cluster.wait("its REST API", || cluster.get(i, "/patroni")).await;
     let answer = cluster.send(i, "POST", "/failover", json!({"candidate": name})).await;
     let answer = answer.expect("an answer");
     // On a slow machine the answer comes before the outcome, so only a refusal is a failure.

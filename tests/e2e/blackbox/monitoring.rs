@@ -119,7 +119,7 @@ async fn the_book_describes_the_metrics_that_members_serve() {
     let with_backups = ClusterOptions { has_backups: true, ..super::options(Store::Raft) };
     let mut embedded = Cluster::start(with_backups).await;
     let leader = ready(&embedded).await;
-    scrape(&embedded, leader, "setting=\"ctl.certfile\"").await;
+    scrape(&embedded, leader, "setting=\"restapi.certfile\"").await;
     scrape(&embedded, leader, "hathi_backup_max_age_seconds{").await;
     scrape(&embedded, leader, "hathi_backup_restore_seconds{").await;
     scrape(&embedded, leader, "hathi_restorable_from_timestamp_seconds{").await;

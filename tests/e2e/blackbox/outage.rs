@@ -30,6 +30,13 @@ pub async fn gives_up(cluster: &Cluster, leader: usize, writers: &Writers, cut: 
             let server = cluster.nodes[leader].pg();
             match sql::value(server, "SELECT pg_is_in_recovery()").await.as_deref() {
                 Ok("t") => Ok(()),
+                // One that has heard no standby either has stopped its server, which it starts only with the store.
+                Err(_)
+                    if cluster.store() == Store::Raft
+                        && cluster.nodes[leader].postmaster().is_none() =>
+                {
+                    Ok(())
+                }
                 other => Err(format!("pg_is_in_recovery: {other:?}")),
             }
         })

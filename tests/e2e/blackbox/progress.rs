@@ -151,9 +151,11 @@ async fn a_receiver_that_hangs_is_replaced(test: &mut NetworkTest) -> Expected {
 /// The startup process of the winner stands still, as on a disk that hangs.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_promotion_that_never_ends_gives_way() {
-    let mut cluster = prepare(3, json!({})).await;
+    // The limit is that of a cluster without fast failover. `stalled_commits` has the short one.
+    let dcs = json!({"synchronous_mode": false, "primary_start_timeout": 12});
+    let mut cluster = prepare(3, dcs).await;
     forbid_failover(&cluster, 2);
-    start_synchronous(&mut cluster).await;
+    start(&mut cluster).await;
     pause_backend(&cluster, 1, "startup").await;
     lose(&mut cluster, &[0]).await;
     key_has(&cluster, "leader", "node2").await;

@@ -263,8 +263,7 @@ async fn the_consumer_of_its_own_slot_waits_for_the_standby(test: &mut NetworkTe
     let log = cluster.dir().join("consumer.log");
     let mut consumer = std::process::Command::new(format!("{}/pg_recvlogical", yaml::bin_dir()));
     consumer.args(["--create-slot", "--start", "--slot=cdc", "--file=-"]);
-    // With the home directory of another user, libpq could not look for a certificate.
-    consumer.arg(format!("--dbname=postgres://{user}:{password}@{place}/postgres")).env_clear();
+    consumer.arg(format!("--dbname=postgres://{user}:{password}@{place}/postgres"));
     let mut consumer = Process::start(consumer, &log);
     let has_read = |text| std::fs::read_to_string(&log).expect("its log").contains(text);
 
@@ -307,8 +306,7 @@ async fn a_consumer_that_is_ahead_is_reported(cluster: &mut Cluster) {
         (sql::SUPERUSER, sql::SUPERUSER_PASSWORD, cluster.nodes[new].pg());
     let mut consumer = std::process::Command::new(format!("{}/pg_recvlogical", yaml::bin_dir()));
     consumer.args(["--start", "--slot=cdc", "--file=-", "--startpos", &position]);
-    // With the home directory of another user, libpq could not look for a certificate.
-    consumer.arg(format!("--dbname=postgres://{user}:{password}@{place}/postgres")).env_clear();
+    consumer.arg(format!("--dbname=postgres://{user}:{password}@{place}/postgres"));
     let _consumer = Process::start(consumer, &cluster.dir().join("consumer.log"));
     reports(cluster, new, "slot_lost", "slots cdc are lost").await;
     cluster.logged(new, &format!("the consumer of the slot cdc has reached {position}")).await;

@@ -251,7 +251,10 @@ async fn strict_waits_for_a_standby(test: &mut NetworkTest) -> Expected {
 /// Before and after it the user's own value is in force. A standby has none in priority mode, and a placeholder in quorum mode.
 pub async fn switched_on_and_off(store: Store) {
     let own = json!({"parameters": {"synchronous_standby_names": "ANY 1 (*)"}});
-    let cluster = cluster_with(store, json!({"synchronous_mode": false, "postgresql": own})).await;
+    // In strict mode a standby would have the placeholder in each synchronous mode.
+    let dcs =
+        json!({"synchronous_mode": false, "synchronous_mode_strict": false, "postgresql": own});
+    let cluster = cluster_with(store, dcs).await;
     let leader = cluster.leader().await.expect("the leader of a healthy cluster");
     let names = "SHOW synchronous_standby_names";
     let names_of = |i: usize| sql::value(cluster.nodes[i].pg(), names);

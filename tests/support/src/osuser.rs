@@ -36,6 +36,10 @@ pub fn servers_run_as() -> Option<OsUser> {
 pub fn as_server(command: &mut Command) -> &mut Command {
     if let Some(user) = servers_run_as() {
         command.gid(user.gid).uid(user.uid);
+        // libpq gives up TLS if it may not look for a certificate in the home directory.
+        if !command.get_envs().any(|(name, _)| name == "HOME") {
+            command.env_remove("HOME");
+        }
     }
     command
 }
