@@ -5,7 +5,7 @@ use super::faults::{
     leads, leave_canary, lose, make_directory, mark, pause_agent, power_off, prepare, start,
 };
 use super::gate::{mark_unconfirmed, overrule, start_synchronous, with_lasting_lock};
-use super::problems::{prepare_with_patronis_defaults, ready, reports, shows};
+use super::problems::{prepare_with_patronis_defaults, reports, shows};
 use hathi_test_support::{Cluster, sql, yaml};
 use rustix::process::Signal;
 use serde_json::json;
@@ -56,7 +56,8 @@ fn assert_second_timeline_is_skipped(cluster: &Cluster, i: usize) {
 async fn a_standby_that_was_promoted_by_mistake_follows_again() {
     let mut cluster = with_shared_archive(prepare(3, json!({})).await);
     forbid_failover(&cluster, 2);
-    start_synchronous(&mut cluster).await;
+    start(&mut cluster).await;
+    key_has(&cluster, "sync", "node2").await;
     pause_agent(&cluster, 2);
     execute(&cluster, 2, "SELECT pg_promote()").await;
     mark_unconfirmed(&cluster, 2, "mistake").await;
@@ -66,7 +67,7 @@ async fn a_standby_that_was_promoted_by_mistake_follows_again() {
     for i in [1, 2] {
         has_marks(&cluster, i, "first right").await;
     }
-    assert_eq!(ready(&cluster).await, 0, "{}", cluster.report());
+    assert_eq!(cluster.healthy().await, 0, "{}", cluster.report());
 
     lose(&mut cluster, &[0]).await;
     leads(&cluster, 1).await;
@@ -134,7 +135,8 @@ async fn a_successor_passes_over_the_timeline_of_its_predecessor() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_copy_that_was_promoted_by_hand_leads_only_if_it_is_named() {
     let removal = json!({"remove_data_directory_on_diverged_timelines": true});
-    let mut cluster = prepare(2, json!({"postgresql": removal})).await;
+    // With `check_timeline`, not even a request that names it lets an older timeline lead.
+    let mut cluster = prepare(2, json!({"check_timeline": false, "postgresql": removal})).await;
     start_synchronous(&mut cluster).await;
     pause_agent(&cluster, 1);
     execute(&cluster, 1, "SELECT pg_promote()").await;

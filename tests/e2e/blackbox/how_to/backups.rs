@@ -446,7 +446,9 @@ mod long {
         machines.write(4, "/tmp/damage.py", &script).await;
         machines.run(4, "su - postgres -c '/usr/bin/python3 /tmp/damage.py'").await;
         machines.refuses(4, VERIFY, "cannot be fetched or is damaged").await;
-        assert!(machines.run(4, LIST).await.contains(&format!("has {segment}, which a verification")));
+        assert!(
+            machines.run(4, LIST).await.contains(&format!("has {segment}, which a verification"))
+        );
     }
 
     #[tokio::test(flavor = "multi_thread")]
