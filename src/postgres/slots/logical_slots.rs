@@ -202,13 +202,21 @@ pub(crate) async fn slot_files_after_rewind(
     Ok(files)
 }
 
+/// A snapshot has four bytes for each recent transaction that has changed the catalogs.
+const LARGEST_SNAPSHOT: usize = 64 << 20;
+
 /// Selects these logical slots with their files. The files are read from the source's disk, so they are never
 /// newer than what the consumers confirmed. A slot without a position would be gone after the next start.
+///
+/// `state` has the slot's file, and after it the name, a slash and the content of the snapshot at `restart_lsn`, if there is
+/// one. Without that snapshot, a copy would skip each commit until it has built another one.
 pub fn slot_files_query(server: &ServerState, names: &[String]) -> String {
     format!(
         "SELECT slot_name, restart_lsn, {} AS lost, \
-         encode(pg_read_binary_file('pg_replslot/' || slot_name || '/state'), 'hex') AS state \
+         encode(pg_read_binary_file('pg_replslot/' || slot_name || '/state') || coalesce((snapshot || '/')::bytea \
+         || pg_read_binary_file('pg_logical/snapshots/' || snapshot || '.snap', 0, {LARGEST_SNAPSHOT}, true), ''), 'hex') AS state \
          FROM pg_get_replication_slots() s CROSS JOIN LATERAL to_jsonb(s) j \
+         CROSS JOIN LATERAL regexp_replace(restart_lsn::text, '^(.*)/0*(.+)$', '\\1-\\2') snapshot \
          WHERE slot_type = 'logical' AND NOT temporary AND confirmed_flush_lsn IS NOT NULL \
          AND NOT {} AND slot_name IN ({})",
         lost!(),
@@ -217,14 +225,28 @@ pub fn slot_files_query(server: &ServerState, names: &[String]) -> String {
     )
 }
 
+/// Separates the file of a slot from the snapshot that [`slot_files_query`] has appended, with its name.
+fn split_snapshot(files: &[u8]) -> Option<(&[u8], &str, &[u8])> {
+    // The file's header has 16 bytes, and ends with the length of the rest.
+    let length = u32::from_ne_bytes(*files.get(12..)?.first_chunk()?);
+    let (state, rest) = files.split_at_checked(16 + length as usize)?;
+    let (name, snapshot) = rest.split_at(rest.iter().position(|byte| *byte == b'/')?);
+    Some((state, str::from_utf8(name).ok()?, snapshot.get(1..)?))
+}
+
 /// Writes the whole slot or nothing, also in a crash: PostgreSQL removes directories whose names end in
 /// `.tmp`.
-pub fn write_slot(data_dir: &Path, name: &str, state: &[u8]) -> std::io::Result<()> {
+pub fn write_slot(data_dir: &Path, name: &str, mut state: &[u8]) -> std::io::Result<()> {
     let slots = data_dir.join("pg_replslot");
     let (temporary, slot_dir) = (slots.join(format!("{name}.tmp")), slots.join(name));
     remove_directory(&temporary)?;
     remove_directory(&slot_dir)?;
     let mode = std::fs::metadata(&slots)?.permissions().mode() & 0o777;
+    if let Some((own, position, snapshot)) = split_snapshot(state) {
+        let file = data_dir.join(format!("pg_logical/snapshots/{position}.snap"));
+        replace(&file, snapshot, mode & 0o666)?;
+        state = own;
+    }
     std::fs::DirBuilder::new().mode(mode).create(&temporary)?;
     std::fs::set_permissions(&temporary, std::fs::Permissions::from_mode(mode))?;
     replace(&temporary.join("state"), state, mode & 0o666)?;

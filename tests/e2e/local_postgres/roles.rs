@@ -144,3 +144,42 @@ async fn a_standby_of_an_earlier_agent_stays_one_when_it_gets_slots() {
         next.streams().await;
     }
 }
+
+/// A transaction runs at the position from which the slot reads, so decoding can begin there only with the snapshot that
+/// the primary has saved.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_copied_slot_skips_no_commit() {
+    let (alpha, beta) = Node::pair().await;
+    let logical = |settings: &mut PostgresSettings| {
+        settings.parameters.insert("wal_level".into(), "logical".into());
+    };
+    for (node, mode) in
+        [(&alpha, StartMode::AsPrimary), (&beta, StartMode::AsStandby(Some(alpha.upstream())))]
+    {
+        node.change(logical);
+        stop(node, StopMode::Fast, false, None).await;
+        node.pg.start(mode, soon()).await.unwrap();
+    }
+    alpha.sql("CREATE TABLE t (n int)").await;
+    alpha.sql("SELECT pg_create_logical_replication_slot('cdc', 'test_decoding')").await;
+    let consume = "SELECT count(*) FROM pg_logical_slot_get_changes('cdc', NULL, NULL)";
+    let restart_lsn = "SELECT restart_lsn FROM pg_replication_slots WHERE slot_name = 'cdc'";
+    let first = alpha.sql(restart_lsn).await;
+    // Each checkpoint notes the transactions that run. The slot moves when one of them has ended.
+    let session = alpha.client().await;
+    for _ in 0..2 {
+        session.batch_execute("COMMIT; BEGIN; INSERT INTO t VALUES (1)").await.unwrap();
+        alpha.sql("CHECKPOINT").await;
+        alpha.sql(consume).await;
+    }
+    assert_ne!(alpha.sql(restart_lsn).await, first);
+    session.batch_execute("COMMIT").await.unwrap();
+    alpha.sql("INSERT INTO t VALUES (4711)").await;
+    eventually("the row", async || beta.sql("SELECT count(*) FROM t WHERE n = 4711").await == "1")
+        .await;
+
+    let files = beta.pg.read_logical_slots(&alpha.upstream(), &["cdc".to_owned()]).await.unwrap();
+    beta.pg.write_logical_slots(&files).await.unwrap();
+    beta.sql("SELECT pg_promote()").await;
+    assert_eq!(beta.sql(&format!("{consume} WHERE data LIKE '%4711'")).await, "1");
+}
