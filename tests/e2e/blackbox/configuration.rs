@@ -259,6 +259,7 @@ async fn no_document_keeps_a_member_down() {
 }
 
 steps! {
-    quick: a_change_that_no_member_accepts_is_refused, a_changed_file_is_applied;
-    full: a_node_can_be_told_to_store_every_change, settings_follow_the_role;
+    quick: a_changed_file_is_applied;
+    full: a_change_that_no_member_accepts_is_refused, a_node_can_be_told_to_store_every_change,
+        settings_follow_the_role;
 }

@@ -228,6 +228,6 @@ async fn an_answer_is_shown_at_once(test: &mut NetworkTest) -> Expected {
 }
 
 steps! {
-    quick: restarts, reinitialize;
-    full: schedules, events_start_a_cycle_at_once, an_answer_is_shown_at_once on each_store;
+    quick: restarts;
+    full: reinitialize, schedules, events_start_a_cycle_at_once, an_answer_is_shown_at_once on each_store;
 }

@@ -595,6 +595,5 @@ async fn the_slots_of_a_database_share_a_session() {
 }
 
 steps! {
-    quick: a_declared_slot_is_not_lost_in_silence;
-    full: the_consumer_of_its_own_slot_waits_for_the_standby;
+    full: a_declared_slot_is_not_lost_in_silence, the_consumer_of_its_own_slot_waits_for_the_standby;
 }

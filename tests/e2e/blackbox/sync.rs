@@ -313,6 +313,6 @@ pub async fn a_power_cut_costs_no_row(store: Store) {
 }
 
 steps! {
-    quick: switchover_goes_to_the_synchronous_standby;
-    full: a_dead_primary_costs_no_row, a_crashed_primary_costs_no_row_by_quorum, strict_waits_for_a_standby;
+    full: switchover_goes_to_the_synchronous_standby, a_dead_primary_costs_no_row,
+        a_crashed_primary_costs_no_row_by_quorum, strict_waits_for_a_standby;
 }

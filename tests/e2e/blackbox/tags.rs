@@ -139,5 +139,5 @@ async fn replicas_stream_from_the_configured_member() {
 }
 
 steps! {
-    quick: the_leader_goes_back_to_the_preferred_node;
+    full: the_leader_goes_back_to_the_preferred_node;
 }

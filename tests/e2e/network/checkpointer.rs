@@ -71,6 +71,5 @@ async fn first_names_wait_for_the_checkpointer(test: &mut NetworkTest) -> Expect
 }
 
 steps! {
-    quick: a_successor_waits_without_its_checkpointer;
-    full: first_names_wait_for_the_checkpointer;
+    full: a_successor_waits_without_its_checkpointer, first_names_wait_for_the_checkpointer;
 }

@@ -222,8 +222,7 @@ async fn locked_catalogs_do_not_delay_a_fast_failover(test: &mut NetworkTest) ->
 }
 
 steps! {
-    quick: locked_catalogs_do_not_delay_a_fast_failover;
-    full: unconfirmed_wal_of_the_dead_primary_blocks_no_election, the_primary_dies_while_a_voter_leaves,
-        a_standby_outside_sync_gets_the_last_rows_from_a_voter, a_dead_synchronous_standby_is_replaced,
-        commits_do_not_wait_for_the_backlog_of_the_other_standby;
+    full: locked_catalogs_do_not_delay_a_fast_failover, unconfirmed_wal_of_the_dead_primary_blocks_no_election,
+        the_primary_dies_while_a_voter_leaves, a_standby_outside_sync_gets_the_last_rows_from_a_voter,
+        a_dead_synchronous_standby_is_replaced, commits_do_not_wait_for_the_backlog_of_the_other_standby;
 }

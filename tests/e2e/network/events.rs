@@ -210,9 +210,8 @@ async fn both_standbys_stand_still_for_some_seconds(test: &mut NetworkTest) -> E
 }
 
 steps! {
-    quick: a_death_is_listed, a_killed_backend_is_listed, a_switchover_is_listed_with_its_requester,
-        a_standby_is_off_for_some_seconds;
-    full: an_unplugged_primary_is_listed_with_what_it_discards, a_frozen_primary_is_listed,
-        a_killed_postmaster_is_listed, a_stopped_agent_is_listed, a_restart_is_listed_with_its_requester,
-        both_standbys_stand_still_for_some_seconds;
+    quick: a_death_is_listed, a_killed_backend_is_listed, a_standby_is_off_for_some_seconds;
+    full: a_switchover_is_listed_with_its_requester, an_unplugged_primary_is_listed_with_what_it_discards,
+        a_frozen_primary_is_listed, a_killed_postmaster_is_listed, a_stopped_agent_is_listed,
+        a_restart_is_listed_with_its_requester, both_standbys_stand_still_for_some_seconds;
 }

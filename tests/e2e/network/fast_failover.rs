@@ -384,9 +384,9 @@ async fn a_shutdown_does_not_wait_for_a_dead_voter(test: &mut NetworkTest) -> Ex
 }
 
 steps! {
-    quick: a_second_dead_machine, a_switchover_does_not_wait_for_a_dead_standby,
-        refused_pings_disarm_the_cluster_and_move_nothing;
-    full: a_dead_machine on each_store, lesser_faults_move_nothing on each_store, a_dead_machine_in_priority_mode,
+    full: a_second_dead_machine, a_switchover_does_not_wait_for_a_dead_standby,
+        refused_pings_disarm_the_cluster_and_move_nothing, a_dead_machine on each_store,
+        lesser_faults_move_nothing on each_store, a_dead_machine_in_priority_mode,
         new_agents_replace_a_dead_machine_in_failsafe_mode, a_dead_machine_behind_haproxy,
         a_cut_primary_and_a_paused_replay, a_cut_primary_and_a_long_report, a_paused_machine_is_thawed,
         a_stranger_keeps_no_cut_primary_in_service, a_shutdown_does_not_wait_for_a_dead_voter;

@@ -215,9 +215,10 @@ async fn a_promotion_goes_on_without_what_holds_it_up(test: &mut NetworkTest) ->
 }
 
 steps! {
-    quick: a_server_that_hangs_is_replaced, a_primary_without_replication_is_replaced;
-    full: commits_come_back_after_the_crash_of_a_backend, a_postmaster_that_hangs_is_replaced_when_no_commit_passes,
-        a_paused_container_is_replaced, a_standby_that_confirms_nothing_is_given_up,
-        standbys_that_hang_do_not_hold_up_an_election, an_isolated_primary_turns_its_clients_away_and_admits_them_again,
+    quick: a_server_that_hangs_is_replaced;
+    full: a_primary_without_replication_is_replaced, commits_come_back_after_the_crash_of_a_backend,
+        a_postmaster_that_hangs_is_replaced_when_no_commit_passes, a_paused_container_is_replaced,
+        a_standby_that_confirms_nothing_is_given_up, standbys_that_hang_do_not_hold_up_an_election,
+        an_isolated_primary_turns_its_clients_away_and_admits_them_again,
         a_promotion_goes_on_without_what_holds_it_up;
 }

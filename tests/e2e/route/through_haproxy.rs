@@ -179,6 +179,6 @@ async fn a_member_without_its_api(test: &mut NetworkTest) -> Expected {
 }
 
 steps! {
-    quick: a_member_without_its_api;
-    full: switchovers_are_told_at_once, a_crash_is_told_at_once, the_router_fails_during_a_switchover;
+    full: a_member_without_its_api, switchovers_are_told_at_once, a_crash_is_told_at_once,
+        the_router_fails_during_a_switchover;
 }

@@ -163,5 +163,5 @@ async fn a_reinit_under_writers_keeps_the_files(test: &mut NetworkTest) -> Expec
 }
 
 steps! {
-    quick: a_reinit_under_writers_keeps_the_files;
+    full: a_reinit_under_writers_keeps_the_files;
 }
