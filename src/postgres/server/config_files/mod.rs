@@ -191,7 +191,7 @@ impl ConfigFiles {
         RecoverySettings::Explicit(self.given_recovery(settings))
     }
 
-    /// Returns the recovery settings for the restart of a standby. They keep it a standby, whoever has started it.
+    /// Returns the recovery settings with which a standby restarts as a standby, also if an earlier agent started it.
     pub fn standby_recovery(&self, settings: &PostgresSettings) -> RecoverySettings {
         if let Some(recovery @ RecoverySettings::Standby(_)) = self.recovery() {
             return recovery;
