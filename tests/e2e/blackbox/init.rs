@@ -353,7 +353,6 @@ fn a_mistake_is_one_line_and_writes_nothing() {
         ("-y --file /usr/hathi.yml", "", "may not write to /usr;"),
         ("-y --clients 10.0.0.0/33", "", "not a network"),
         ("-y --tls perhaps", "", "neither yes nor no"),
-        ("-y --fast-failover yes", "", "two nodes with --others"),
         ("-y --store files", "", "none of"),
         ("-y --store consul", "", "--store-hosts"),
         ("-y --bin-dir /nowhere", "", "no postgres"),

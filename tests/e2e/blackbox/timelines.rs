@@ -135,8 +135,7 @@ async fn a_successor_passes_over_the_timeline_of_its_predecessor() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_copy_that_was_promoted_by_hand_leads_only_if_it_is_named() {
     let removal = json!({"remove_data_directory_on_diverged_timelines": true});
-    // With `check_timeline`, not even a request that names it lets an older timeline lead.
-    let mut cluster = prepare(2, json!({"check_timeline": false, "postgresql": removal})).await;
+    let mut cluster = prepare(2, json!({"postgresql": removal})).await;
     start_synchronous(&mut cluster).await;
     pause_agent(&cluster, 1);
     execute(&cluster, 1, "SELECT pg_promote()").await;
@@ -159,12 +158,15 @@ async fn a_copy_that_was_promoted_by_hand_leads_only_if_it_is_named() {
     has_marks(&cluster, 0, "first real").await;
     has_marks(&cluster, 1, "first test").await;
 
+    // The runbook names this step for a member on an older timeline.
+    super::configure(&cluster, json!({"check_timeline": false})).await;
     lose(&mut cluster, &[0]).await;
     overrule(&cluster, 1).await;
     has_marks(&cluster, 1, "first test").await;
     let canary = leave_canary(&cluster, 0);
     cluster.start_agent(0);
-    reports(&cluster, 0, "ineligible", "where no leader is known to have been promoted").await;
+    // The reason depends on whether the former leader has lived to note its timeline.
+    reports(&cluster, 0, "ineligible", "may be the only copy of some commits").await;
     assert!(canary.exists(), "its data were replaced\n{}", cluster.report());
 }
 

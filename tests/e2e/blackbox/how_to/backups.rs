@@ -258,9 +258,9 @@ async fn a_lost_or_marked_backup_does_not_count() {
     machines.run(1, "hathi ctl backup").await;
     machines.run(1, &format!("rm {DIRECTORY}/backup/main/2*F/backup.manifest")).await;
     assert!(machines.run(1, LIST).await.contains("can restore nothing"));
-    // A new agent lists the repository at once.
+    // A new agent lists the repository at once. It repeats a backup that the old one has just begun for that reason.
     machines.run(1, "systemctl kill --kill-who=main -s USR2 hathi@main").await;
-    machines.shows(1, &format!("{LIST} | grep -c 'first backup.*succeeded'"), "2").await;
+    machines.shows(1, &format!("{LIST} | grep -cE '(first backup|retry).*succeeded'"), "2").await;
 
     machines.sql(1, "CREATE TABLE later AS SELECT 1").await;
     machines.sql(1, "CHECKPOINT").await;
