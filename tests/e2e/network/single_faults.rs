@@ -3,7 +3,7 @@
 use super::network_test::NetworkTest;
 use super::on_machines;
 use super::stalled_commits::hang_server;
-use crate::shared::{Expected, steps};
+use crate::shared::{Expected, events, steps};
 use hathi_test_support::network::{Traffic, pair};
 use hathi_test_support::process::signal_pid;
 use hathi_test_support::{sql, yaml};
@@ -41,6 +41,12 @@ fn a_hung_primary_is_replaced_after_the_ttl() {
         let (new, loss) = test.another_writes(old, hung).await;
         assert!(loss.to - hung >= Duration::from_secs(11), "{}", test.cluster.report());
         test.led_by(new).await;
+        let is_listed = || async {
+            let listed = events(&test).await?;
+            let ms = listed.iter().filter_map(|entry| entry["writes_stopped_ms"].as_u64()).max();
+            if ms >= Some(11_000) { Ok(()) } else { Err(json!(listed).to_string()) }
+        };
+        test.cluster.wait("an entry that begins with the hang", is_listed).await;
         test.end(&[]).await;
     });
 }

@@ -55,6 +55,8 @@ enum LastGood {
 struct Outage {
     since: Millis,
     noticed_at: Millis,
+    /// The beginning is only presumed: an isolated primary may still have its commits confirmed.
+    is_presumed: bool,
     /// The beginning, if it was on this member.
     own: Option<ClusterEvent>,
     is_told: bool,
@@ -147,6 +149,11 @@ fn find_onset(
         (now, crashed("one of its processes has ended abnormally"))
     } else if let Some(Alarm::Stall(cause, ms)) = alarm {
         (now.minus(ms).max(served), stalled(cause.describe()))
+    } else if server.is_some() && pg.hang.ignores_logins && pg.hang.silent_ms >= SHORTEST_STALL_MS {
+        (
+            snapshot.observed_at.minus(pg.hang.silent_ms).max(served),
+            stalled(StallCause::Hang.describe()),
+        )
     } else if alarm == Some(Alarm::Isolation) {
         let at = now.minus(snapshot.settings.fast_failover_timeout_ms).max(served);
         (at, stalled("it hears neither its standbys nor the store"))
@@ -201,6 +208,7 @@ impl Interruptions {
             self.outage = Some(Outage {
                 since,
                 noticed_at: now,
+                is_presumed: alarm == Some(Alarm::Isolation),
                 own,
                 is_told: false,
                 election: None,
@@ -322,9 +330,10 @@ impl Interruptions {
         let entry = match (&outage.own, &self.last_good) {
             (Some(own), _) => {
                 let ms = end.since(outage.since);
+                let seen_ms = if outage.is_presumed { end.since(outage.noticed_at) } else { ms };
                 let counts = own.kind != EventKind::Interruption
                     || outage.was_down
-                    || ms >= SHORTEST_STALL_MS;
+                    || seen_ms >= SHORTEST_STALL_MS;
                 counts.then(|| ClusterEvent { writes_stopped_ms: Some(ms), ..own.clone() })
             }
             (None, LastGood::Followed(good)) => {
@@ -439,4 +448,30 @@ fn describe_takeover(
         commits_lost: commits_lost.filter(|_| outage.operation.is_none()),
         ..ClusterEvent::new(wall(end.minus(ms)), kind, what)
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use hathi_dcs::Lsn;
+    use hathi_model::observation::Observation;
+
+    #[test]
+    fn an_isolation_in_which_commits_pass_is_no_interruption() {
+        let server = ServerStatus::Primary { timeline: Timeline(1), lsn: Lsn(1) };
+        let pg = Observation { server, ..Observation::default() };
+        let mut snapshot = Snapshot::new("a".into(), "demo", pg);
+        snapshot.last_view = Some(Arc::default());
+        Arc::make_mut(&mut snapshot.settings).cluster.fast_failover_timeout_ms = 2_000;
+        for (alarm, is_listed) in
+            [(Alarm::Isolation, false), (Alarm::Stall(StallCause::Standbys, 2_000), true)]
+        {
+            let last_good = LastGood::Served(Millis(0));
+            let mut interruptions = Interruptions { last_good, ..Interruptions::default() };
+            assert_eq!(interruptions.observe(&snapshot, Some(alarm), false), None);
+            interruptions.on_commits_pass(boottime());
+            let entry = interruptions.observe(&snapshot, None, false);
+            assert_eq!(entry.is_some(), is_listed, "{entry:?}");
+        }
+    }
 }
