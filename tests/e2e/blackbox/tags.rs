@@ -5,9 +5,11 @@ use super::faults::leads;
 use super::planned::takes_over;
 use super::{configure, options, ready};
 use crate::network::network_test::NetworkTest;
-use crate::shared::{Expected, steps};
+use crate::network::on_machines;
+use crate::shared::{Expected, check_gaps};
 use hathi_test_support::{Cluster, Store, sql};
 use serde_json::{Value, json};
+use std::time::Instant;
 
 async fn ask(cluster: &Cluster, i: usize, sql: &str) -> Result<String, String> {
     sql::value(cluster.nodes[i].pg(), sql).await
@@ -61,22 +63,31 @@ async fn the_preferred_replica_takes_over() {
     }
 }
 
-async fn the_leader_goes_back_to_the_preferred_node(test: &mut NetworkTest) -> Expected {
-    let (cluster, old, preferred) = (&test.cluster, test.primary, test.replica());
-    configure(cluster, json!({"failback_after": 1})).await;
-    cluster.tag(preferred, &json!({"failover_priority": 2})).await;
-    leads(cluster, preferred).await;
-    cluster.logged(old, "it has a higher failover_priority, and it has been healthy for 1 s").await;
-    takes_over(test, preferred).await;
-    let is_on_record = || async {
-        let history = test.cluster.get(preferred, "/history").await?.json();
-        let last = history.as_array().and_then(|rows| rows.last()).map_or_default(Value::to_string);
-        let is_it =
-            last.contains("switchover") && last.contains(&test.cluster.nodes[preferred].name);
-        if is_it { Ok(()) } else { Err(last) }
-    };
-    test.cluster.wait("the switchover in the history", is_on_record).await;
-    Expected::NEW_LEADER
+/// The promotions of the last day delay or prevent a failback, so no shared cluster will do.
+#[test]
+fn the_leader_goes_back_to_the_preferred_node() {
+    on_machines(3, async |network| {
+        let mut test = NetworkTest::start(network, json!({})).await;
+        let (cluster, old, preferred) = (&test.cluster, test.primary, test.replica());
+        let began = Instant::now();
+        configure(cluster, json!({"failback_after": 1})).await;
+        cluster.tag(preferred, &json!({"failover_priority": 2})).await;
+        leads(cluster, preferred).await;
+        let reason = "it has a higher failover_priority, and it has been healthy for 1 s";
+        cluster.logged(old, reason).await;
+        takes_over(&mut test, preferred).await;
+        let is_on_record = || async {
+            let history = test.cluster.get(preferred, "/history").await?.json();
+            let rows = history.as_array();
+            let last = rows.and_then(|rows| rows.last()).map_or_default(Value::to_string);
+            let is_it =
+                last.contains("switchover") && last.contains(&test.cluster.nodes[preferred].name);
+            if is_it { Ok(()) } else { Err(last) }
+        };
+        test.cluster.wait("the switchover in the history", is_on_record).await;
+        check_gaps(&test, began, &Expected::NEW_LEADER);
+        test.end(&[]).await;
+    });
 }
 
 /// A third node is copied from the replica that offers itself. It streams from the configured member, from
@@ -136,8 +147,4 @@ async fn replicas_stream_from_the_configured_member() {
         .await;
     cluster.tag(2, &json!({})).await;
     cluster.healthy().await;
-}
-
-steps! {
-    full: the_leader_goes_back_to_the_preferred_node;
 }
