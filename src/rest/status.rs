@@ -90,6 +90,8 @@ document! {
         mean_store_request_micros?: Option<u64>,
         /// This member takes backups, and the cluster has a good one.
         has_good_backup?: bool,
+        /// The server's `synchronous_standby_names` is not empty.
+        has_standby_names?: bool,
         /// Only on a primary that archives.
         archive?: Option<ArchiveLag>,
         /// The checks that apply to this member, by name.

@@ -227,6 +227,7 @@ pub fn diagnostics(snapshot: &Snapshot, now: Millis) -> DiagnosticsDocument {
         lease_left_ms: snapshot.leader_until.map_or(0, |until| until.since(now)),
         mean_store_request_micros: snapshot.agent_metrics.mean_dcs_request_micros(),
         has_good_backup: snapshot.backup.last_good.is_some(),
+        has_standby_names: !snapshot.postgres.replication.names.is_empty(),
         archive: snapshot.archive.unarchived.map(|(age, timeout)| ArchiveLag {
             unarchived_age_seconds: age,
             archive_timeout_seconds: timeout,

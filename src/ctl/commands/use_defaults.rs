@@ -9,10 +9,13 @@ use crate::model::groups::line_about;
 use crate::operations::applied_config::load_view_when_applied;
 use crate::operations::wait::{StoreFailure, Wait};
 use crate::outcome::{CtlError, Outcome};
-use crate::reports::member_status::fetch_status;
-use hathi_dcs::{ClusterView, Deadline};
+use crate::reports::member_status::fetch_diagnostics;
+use hathi_dcs::{ClusterView, Deadline, Expect};
+use hathi_ha::node_count::allows_failover;
 use hathi_model::fast_failover::check_armed;
+use hathi_rest::survival::SurvivalDocument;
 use serde_json::{Map, Value};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// Time limit in milliseconds for the members to apply the change, and again for the standbys to become synchronous.
@@ -38,7 +41,7 @@ pub async fn run(
     let console = context.console;
     let cluster = super::connect(context, arguments.cluster_name.as_deref()).await?;
     let groups = cluster.load_groups().await?;
-    let mut is_changed = false;
+    let mut changes = BTreeMap::new();
     for (group, view) in &groups.views {
         let before = check_cluster(context, view).await;
         let before = before.map_err(|why| CtlError::refused(line_about(*group, &why)))?;
@@ -48,26 +51,41 @@ pub async fn run(
             console.print_line(line_about(*group, "The cluster has the defaults already."));
             continue;
         }
-        is_changed = true;
         group.inspect(|group| console.print_line(format!("Citus group: {group}")));
         print_difference(console, &before, &after).await;
         costs.iter().for_each(|cost| console.print_line(cost));
+        changes.insert(*group, (before, after));
     }
     let clusters = context.connect_to_groups(&cluster, &groups)?;
-    if is_changed {
+    if !changes.is_empty() {
         console.require_consent(arguments.force, "Apply these changes?", "Not changed").await?;
         for cluster in &clusters {
-            cluster.change_config(|config, _| drop(use_defaults(config))).await?;
+            if let Some((before, after)) = changes.get(&cluster.group) {
+                replace_config(cluster, before, after).await?;
+            }
         }
         console.print_line("Configuration changed");
     }
-    console.set_json_field("changed", is_changed);
+    console.set_json_field("changed", !changes.is_empty());
     for cluster in &clusters {
         for line in wait_until_armed(context, cluster).await? {
             console.print_line(line_about(cluster.group, &line));
         }
     }
     Ok(Outcome::Done)
+}
+
+/// Stores `after` only in the place of `before`: the checks and the consent hold for no other `/config`.
+async fn replace_config(
+    cluster: &Cluster,
+    before: &Map<String, Value>,
+    after: &Map<String, Value>,
+) -> Result<(), CtlError> {
+    let stored = cluster.load_view().await?.config.filter(|stored| *stored.value == *before);
+    let why = "the configuration has changed meanwhile: run the command again";
+    let stored = stored.ok_or_else(|| CtlError::refused(line_about(cluster.group, why)))?;
+    cluster.dcs.write_config(after, Expect::Version(stored.version), cluster.deadline()).await?;
+    Ok(())
 }
 
 /// Returns `/config`, or why it must stay as it is.
@@ -85,19 +103,21 @@ async fn check_cluster(
     if is_paused(view) {
         return Err("the cluster is paused: run `hathi ctl resume` first".to_owned());
     }
-    if is_synchronous(view) {
-        return Ok(config);
+    if view.members.len() > 1 && !allows_failover(view) {
+        return Err(
+            "the defaults need a standby that may confirm commits and take over: check the tags \
+             nosync, nofailover, nostream and replicatefrom, and synchronous_cross_site"
+                .to_owned(),
+        );
     }
-    let mut has_own_standbys = parameter(&mut config, "synchronous_standby_names")
-        .any(|it| it.as_str().is_some_and(|it| !it.is_empty()));
-    // The list may also be in a member's file, or from ALTER SYSTEM.
-    if let Some(leader) = view.leader_member()
-        && let Ok(status) = fetch_status(context, leader).await
-    {
-        let confirms = |it: &Value| matches!(it["sync_state"].as_str(), Some("sync" | "quorum"));
-        has_own_standbys |= status.replication.iter().any(confirms);
-    }
-    if has_own_standbys {
+    let no_leader = "the cluster has no leader that answers: see `hathi ctl health` first";
+    let status = fetch_diagnostics(context, view.leader_member().ok_or(no_leader)?).await;
+    // The list may also be in the leader's file, or from ALTER SYSTEM.
+    let has_names =
+        status.ok().ok_or(no_leader)?.diagnostics.is_some_and(|it| it.has_standby_names)
+            || parameter(&mut config, "synchronous_standby_names")
+                .any(|it| it.as_str().is_some_and(|it| !it.is_empty()));
+    if has_names && !is_synchronous(view) {
         return Err(
             "the defaults would replace your own synchronous_standby_names: if the members may \
              confirm commits in its place, set synchronous_mode to quorum and synchronous_node_count \
@@ -124,7 +144,8 @@ async fn wait_until_armed(
     let look = async |wait: &mut Wait, view: ClusterView| match check_armed(&view) {
         Ok(_) if view.status.do_commits_wait() || wait.elapsed() >= CHECK_OF_COMMITS => {
             let success = "Success: fast failover is armed".to_owned();
-            Ok(Some([vec![success], failover_time::lines(&cluster.name, &view)].concat()))
+            let lines = vec![success, SurvivalDocument::of(&view).summary];
+            Ok(Some([lines, failover_time::lines(&cluster.name, &view)].concat()))
         }
         Err(why) if wait.is_over() => {
             let advice = advice(why.obstacle, "end the pause").unwrap_or("that passes by itself");

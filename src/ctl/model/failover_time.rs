@@ -5,6 +5,7 @@ use crate::model::dynamic_settings;
 use hathi_config::new_cluster::CLUSTER_DEFAULTS;
 use hathi_config::{ServerRole, SynchronousMode, python_text};
 use hathi_dcs::{ClusterView, Member};
+use hathi_ha::node_count::allows_failover;
 use hathi_ha::survival::{WriteStop, write_stop};
 use hathi_model::cluster_settings::ClusterSettings;
 use hathi_model::numbers::switch;
@@ -24,8 +25,9 @@ pub fn lines(cluster_name: &str, view: &ClusterView) -> Vec<String> {
     let [dead, hung] = [stop.dead_primary_ms, stop.hung_primary_ms].map(|ms| {
         ms.map_or_else(|| "indefinitely".to_owned(), |ms| format!("for {} s", ms.div_ceil(1000)))
     });
-    let rest = if view.members.len() > 1 { "promotion" } else { "restart" };
-    let times = format!("A dead primary stops writes {dead}, and a hung one {hung} (plus {rest})");
+    let verb = if stop.dead_primary_ms.is_some() { "stops" } else { "may stop" };
+    let rest = if stop.has_successor { "promotion" } else { "restart" };
+    let times = format!("A dead primary {verb} writes {dead}, and a hung one {hung} (plus {rest})");
     let advice = command(cluster_name, view).map(|it| format!("To shorten that, run `{it}`"));
     std::iter::once(times).chain(advice).collect()
 }
@@ -41,7 +43,7 @@ fn command(cluster_name: &str, view: &ClusterView) -> Option<String> {
         || settings.synchronous.mode == SynchronousMode::Off
         || settings.primary_race_backoff > 0
         || parameter(&mut Map::clone(config), "synchronous_commit").any(|it| skips_wait(it));
-    (is_slow && view.members.len() > 1 && patroni_member(view).is_none())
+    (is_slow && allows_failover(view) && patroni_member(view).is_none())
         .then(|| format!("hathi ctl use-defaults {}", shell_word(cluster_name)))
 }
 
@@ -77,7 +79,10 @@ pub fn use_defaults(config: &mut Map<String, Value>) -> Vec<&'static str> {
     // Unlike a quorum, the priority mode says which standby shows each commit, and which sites have it.
     let keeps_mode = was_synchronous
         && (old.synchronous.cross_site != CrossSiteMode::Any
-            || parameter(config, "synchronous_commit").any(|it| *it == "remote_apply"));
+            || parameter(config, "synchronous_commit")
+                .any(|it| python_text(it).eq_ignore_ascii_case("remote_apply")));
+    let count = old.synchronous.node_count;
+    let is_automatic = config.get("automatic_node_count") == Some(&count.into());
     let had_quorum = old.synchronous.mode == SynchronousMode::Quorum;
     for row in &CLUSTER_DEFAULTS {
         let stays = match row.key {
@@ -90,11 +95,11 @@ pub fn use_defaults(config: &mut Map<String, Value>) -> Vec<&'static str> {
             config.insert(row.key.to_owned(), (row.value)());
         }
     }
-    // Strict mode has had no effect in an asynchronous cluster, and would stop one without a standby.
+    // Strict mode and the count have had no effect in an asynchronous cluster, and could stop its commits.
     let was_strict = was_synchronous && old.synchronous.strict;
     let is_long = old.primary_start_timeout >= ClusterSettings::default().primary_start_timeout;
     for (key, goes) in [
-        ("synchronous_node_count", old.synchronous.node_count <= 1),
+        ("synchronous_node_count", count <= 1 || !(was_synchronous || is_automatic)),
         ("synchronous_mode_strict", !was_strict),
         ("primary_race_backoff", true),
         ("primary_start_timeout", is_long),
@@ -135,7 +140,8 @@ mod tests {
     use crate::model::cluster_health::tests::complete_cluster;
     use hathi_dcs::FastFailoverRecord;
 
-    /// Returns the cluster with this `/config`. It has a member for each letter, which runs `h`athi or `P`atroni.
+    /// Returns the cluster with this `/config`. It has a member for each letter, which runs `P`atroni or `h`athi, or
+    /// hathi with the tag no`f`ailover or no`s`ync.
     fn cluster(members: &str, config: &Value) -> ClusterView {
         let voters = ["p2", "p3"][..members.len() - 1].join(",");
         let sync = json!({"leader": "p1", "quorum": members.len() / 3, "sync_standby": voters});
@@ -145,7 +151,10 @@ mod tests {
             ("sync", is_synchronous.then_some(sync)),
         ]);
         view.members.truncate(members.len());
-        for (member, _) in view.members.iter_mut().zip(members.chars()).filter(|it| it.1 == 'h') {
+        for (member, kind) in view.members.iter_mut().zip(members.chars()).filter(|it| it.1 != 'P')
+        {
+            member.data.tags.insert("nofailover".to_owned(), (kind == 'f').into());
+            member.data.tags.insert("nosync".to_owned(), (kind == 's').into());
             member.data.agent = serde_json::from_value(json!({"volume": "v", "mount": "m"})).ok();
             let obstacle = (!is_synchronous).then(|| "asynchronous".to_owned());
             member.data.fast_failover = Some(FastFailoverRecord { obstacle });
@@ -171,6 +180,11 @@ mod tests {
             ("hhh", new(json!({"synchronous_mode": false})), long, true),
             ("hhh", json!({}), long, true),
             ("hhh", json!({"ttl": 60, "primary_start_timeout": 45}), (Some(60), Some(60)), true),
+            ("hff", new(json!({})), (None, Some(300)), false),
+            ("hh", new(json!({})), (Some(1), Some(3)), false),
+            ("hh", new(json!({"synchronous_mode_strict": true})), (None, Some(300)), false),
+            ("hss", json!({}), long, false),
+            ("hsf", json!({}), long, false),
             ("hhP", new(json!({})), long, false),
             ("Phh", json!({}), (Some(30), None), false),
             ("h", new(json!({})), (None, Some(300)), false),
@@ -224,6 +238,7 @@ mod tests {
                 (json!({"primary_race_backoff": 5, "fast_failover": "off"}), json!({})),
                 4,
             ),
+            ("a count without effect", (json!({"synchronous_node_count": 3}), json!({})), 4),
             ("strict without effect", (json!({"synchronous_mode_strict": true}), json!({})), 4),
             (
                 "two standbys",
@@ -233,7 +248,7 @@ mod tests {
             (
                 "fresh reads",
                 stays(
-                    json!({"synchronous_mode": true, "postgresql": commit("remote_apply".into())}),
+                    json!({"synchronous_mode": true, "postgresql": commit("Remote_Apply".into())}),
                 ),
                 2,
             ),

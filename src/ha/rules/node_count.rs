@@ -91,6 +91,12 @@ fn commit_holders(view: &ClusterView) -> impl Iterator<Item = &Member> {
     })
 }
 
+/// False if the tags or the sites leave no standby that may both confirm commits and take over. Synchronous mode then
+/// allows no failover.
+pub fn allows_failover(view: &ClusterView) -> bool {
+    commit_holders(view).any(|it| view.leader_name() != Some(&it.name) && !it.data.nofailover())
+}
+
 /// Returns whether the cluster should be strict. As with the count, a failure never changes that.
 fn fitting_strictness(view: &ClusterView, is_strict: bool) -> bool {
     if !is_strict {

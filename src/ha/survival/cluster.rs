@@ -166,6 +166,11 @@ impl<'a> Cluster<'a> {
         Self { view, leader, standbys, criteria, level, settings, gone, voters }
     }
 
+    /// Returns the cluster for the loss of servers whose machines go on voting in the store.
+    pub fn with_whole_store(self) -> Self {
+        Self { voters: Vec::new(), ..self }
+    }
+
     pub fn is_standby_cluster(&self) -> bool {
         self.settings.standby_cluster.is_some()
     }

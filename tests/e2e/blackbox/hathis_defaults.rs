@@ -7,7 +7,9 @@ use hathi_test_support::process::pause_pid;
 use hathi_test_support::{Cluster, Store};
 use rustix::process::Signal;
 use serde_json::json;
+use std::process::Stdio;
 use std::time::Duration;
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 
 /// Runs a command once.
 async fn run(cluster: &Cluster, words: &str, status: i32, text: &str) {
@@ -39,6 +41,37 @@ async fn the_primary_of_two_serves_while_the_other_agent_is_away() {
     }
     cluster.signal_agent(1 - primary, Signal::CONT);
     assert_eq!(cluster.healthy().await, primary);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_defaults_replace_nothing_that_the_operator_has_not_seen() {
+    let mut cluster = prepare(2, json!({"synchronous_mode": false})).await;
+    start(&mut cluster).await;
+    let set_names = |names: &str| {
+        cluster.change_file(0, |file| {
+            file["postgresql"]["parameters"]["synchronous_standby_names"] = json!(names);
+        });
+    };
+    set_names("absent");
+    says(&cluster, "use-defaults", 1, "your own synchronous_standby_names").await;
+    set_names("");
+    says(&cluster, "use-defaults", 1, "Each commit will wait").await;
+
+    let mut command = tokio::process::Command::new(cluster.hathi());
+    command.args(["ctl", "-c"]).arg(cluster.nodes[0].yaml()).arg("use-defaults");
+    command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    let mut asking = command.spawn().expect("hathi ctl");
+    let mut printed = BufReader::new(asking.stdout.take().expect("a pipe")).lines();
+    while !printed.next_line().await.unwrap().expect("the costs").contains("Each commit") {}
+    run(&cluster, "pause --wait", 0, "").await;
+    asking.stdin.take().expect("a pipe").write_all(b"y\n").await.unwrap();
+    let said = String::from_utf8(asking.wait_with_output().await.unwrap().stderr).unwrap();
+    assert!(said.contains("has changed meanwhile"), "{said}");
+    run(&cluster, "resume --wait", 0, "").await;
+
+    cluster.kill_agent(0);
+    run(&cluster, "use-defaults --force", 1, "no leader that answers").await;
+    run(&cluster, "show-config", 0, "synchronous_mode: false").await;
 }
 
 mod quick {
